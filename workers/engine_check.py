@@ -7,7 +7,7 @@ import importlib
 import inspect
 import logging
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, wraps
 from types import ModuleType
@@ -146,11 +146,32 @@ def _list_assignments(module: ModuleType | None) -> dict[str, set[str]]:
     except (OSError, TypeError):  # The module is built in, or was installed without its source.
         return {}
     assignments: dict[str, set[str]] = {}
-    for definition in ast.walk(tree):
+    for definition in _walk_statements(tree):
         if isinstance(definition, ast.ClassDef):
-            assignments.setdefault(definition.name, set()).update(
-                node.attr
-                for node in ast.walk(definition)
-                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and getattr(node.value, "id", "") == "self"
-            )
+            names = assignments.setdefault(definition.name, set())
+            for statement in _walk_statements(definition):
+                names.update(_list_assigned(statement))
     return assignments
+
+
+def _walk_statements(root: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements below ``root``. Visiting their expressions too would add seconds to an engine's start."""
+    pending = [root]
+    while pending:
+        node = pending.pop()
+        yield node
+        for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+            pending += getattr(node, block, ())
+
+
+def _list_assigned(node: ast.AST) -> Iterator[str]:
+    match node:
+        case ast.Attribute(ast.Name("self"), name):
+            yield name
+        case ast.AnnAssign(target) | ast.AugAssign(target) | ast.For(target):
+            yield from _list_assigned(target)
+        case ast.Assign(targets) | ast.Tuple(targets) | ast.List(targets):
+            for each in targets:
+                yield from _list_assigned(each)
+        case _:
+            pass

@@ -1,8 +1,12 @@
 """The ``vllm.general_plugins`` entry point.
 
-Every vLLM process loads it. It lives outside the connector's package, whose import rejects unsupported vLLM versions.
+Every vLLM process loads it before it knows its configuration, so it must not change an engine that does not use kvferry. It
+registers the connector, and leaves one hook that waits for the API server's arguments. The launchers are patched only if the
+command line or ``KVFERRY_FEATURES`` chooses kvferry.
 """
 
+import multiprocessing
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,15 +19,6 @@ def register() -> None:
     """Let ``--kv-transfer-config`` name KvferryConnector without a module path. vLLM imports the class only if it is used."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-    from kvferry.workers.features.journal import open_journal
-    from kvferry.workers.vllm.compat.shutdown import guard_launchers
-
-    open_journal()
-    guard_launchers()
-    if any("kvferry" in word.lower() or word.startswith("--config") for word in sys.argv[1:]):
-        from kvferry.workers.vllm.compat.server import publish_api_server
-
-        publish_api_server(sys.argv)
     with suppress(ValueError):  # The connector may already be registered, because vLLM can load a plugin more than once.
         KVConnectorFactory.register_connector("KvferryConnector", "kvferry.workers.vllm.connector", "KvferryConnector")
     # A Dynamo worker imports its table of protocols before it creates the engine's arguments, which is when vLLM loads plugins.
@@ -31,26 +26,45 @@ def register() -> None:
         from kvferry.workers.stacks import dynamo
 
         dynamo.register(protocols)
-    # An API server has imported vLLM's launcher by now, and builds its application later. An endpoint plug-in cannot replace this
-    # patch: vLLM loads one only if VLLM_PLUGINS names it, which turns all unnamed plug-ins off, and otherwise warns about it.
-    if hasattr(launcher := sys.modules.get("vllm.entrypoints.launchers.app"), "init_entrypoints_middleware"):
-        from kvferry.workers.engine_check import intercept
+    _start_features()
 
-        intercept(launcher, "init_entrypoints_middleware", _add_middleware)
+
+def _start_features() -> None:
+    from kvferry.common.protocol.features import OptionalFeature
+    from kvferry.workers.engine_check import intercept
+    from kvferry.workers.features.feature_set import FeatureSet
+    from kvferry.workers.features.journal import open_journal
+    from kvferry.workers.features.selection import VARIABLE
+    from kvferry.workers.vllm.compat import server, shutdown
+    from kvferry.workers.vllm.features import ADAPTER, Place
+
+    open_journal()
+    features = FeatureSet(ADAPTER)
+    # An API server has imported this module by now, and builds its application later.
+    builder = sys.modules.get("vllm.entrypoints.launchers.app")
+    if os.environ.get(VARIABLE):
+        server.copy_to_ray_actors(VARIABLE)
+    is_child = multiprocessing.parent_process() is not None
+    if is_child:
+        shutdown.guard_spawned_process()
+    if os.environ.get(VARIABLE) or server.names_kvferry(sys.argv):
+        server.publish_api_server(sys.argv)
+        if builder is not None or (server.is_serve_command(sys.argv) and not is_child):
+            features.start(Place.LAUNCHER, None)
+    if OptionalFeature.API_SERVER not in features.left_out and hasattr(builder, "init_entrypoints_middleware"):
+        intercept(builder, "init_entrypoints_middleware", _add_middleware)
 
 
 def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest: Any, **options: Any) -> None:
-    """Put the middleware that resumes streams, and kvferry's routes, behind vLLM's authentication."""
-    if getattr(args, "kv_transfer_config", None) is not None and not hasattr(app.state, "kvferry"):
+    """If the engine uses kvferry, put its middleware and routes behind vLLM's authentication."""
+    from kvferry.workers.vllm.compat.siblings import uses_kvferry
+
+    if uses_kvferry(getattr(args, "kv_transfer_config", None)) and not hasattr(app.state, "kvferry"):
         from kvferry.workers.features.route import add_report_route
-        from kvferry.workers.vllm.compat.cache_feed import add_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
         from kvferry.workers.vllm.server.middleware import ServerMiddleware
-        from kvferry.workers.vllm.server.rendering import add_rendering_routes
 
         app.state.kvferry = ServerAdapter(app.state)
         app.add_middleware(ServerMiddleware, outer_app=app, adapter=app.state.kvferry)
-        add_route(app)
         add_report_route(app)
-        add_rendering_routes(app)
     original(args, app, *rest, **options)

@@ -75,7 +75,7 @@ class FeatureTracker:
         for name, monitor in backend.monitors.items():
             record = self._cluster.registry.records.get(name)
             schedule = self._schedules.setdefault(monitor, _Schedule())
-            state = (record, monitor.features, monitor.reset_at, monitor.has_rust_frontend)
+            state = (record, monitor.features, monitor.features_left_out, monitor.reset_at, monitor.has_rust_frontend)
             if record is None or not record.is_ready:
                 schedule.due_at = -math.inf
                 if record is not None:  # It may return with other settings.
@@ -105,6 +105,7 @@ class FeatureTracker:
             lacks_cache=backend.history is not None and monitor.mirror is None,
             requires_key=monitor.requires_key,
             is_audited=backend.sampler is not None and self.requires_audits,
+            left_out=monitor.features_left_out,
         )
         features_off = list_features_off(seen)
         label = record.instance.label

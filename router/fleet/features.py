@@ -35,6 +35,7 @@ class Observation:
         lacks_cache: The router routes by cached prefixes, and follows neither a feed nor KV events of this instance.
         requires_key: It requires an API key that the router does not have.
         is_audited: The router audits a share of the requests.
+        left_out: The features that its metrics name as left out by its operator.
     """
 
     engine: str
@@ -47,6 +48,7 @@ class Observation:
     lacks_cache: bool = False
     requires_key: bool = False
     is_audited: bool = False
+    left_out: frozenset[str] = frozenset()
 
 
 def list_features_off(seen: Observation) -> tuple[FeatureOff, ...]:
@@ -79,7 +81,11 @@ def _check_report(seen: Observation, report: FeatureReport) -> Iterator[FeatureO
 
 
 def _explain_missing_report(seen: Observation) -> Iterator[FeatureOff]:
-    if seen.has_rust_frontend:
+    if OptionalFeature.API_SERVER in seen.left_out:
+        for name in seen.left_out:
+            is_wanted = name == OptionalFeature.AUDITS and seen.is_audited
+            yield FeatureOff(name, "the choice of features leaves it out", expected=not is_wanted)
+    elif seen.has_rust_frontend:
         variable = "VLLM_USE_RUST_FRONTEND" if seen.engine == VLLM else "SGLANG_RUST_SERVER"
         reason = f"the engine's Rust frontend cannot load kvferry's plug-in; unset {variable}"
         yield from _list_server_features(seen, reason, is_expected=seen.has_other_connector)

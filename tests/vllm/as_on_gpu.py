@@ -57,7 +57,7 @@ class ConnectorAsOnGpu(KvferryConnector):
         """If a prompt's transfer ID is ``gate:PATH``, hold the kernels of its last step back until that file exists."""
         super().bind_connector_metadata(connector_metadata)
         deadline = time.monotonic() + _GATE_SECONDS
-        for prompt in self._plan.prompts:
+        for prompt in self._worker.plan.prompts:
             kind, _, path = prompt.name.partition(":")
             while kind == "gate" and not Path(path).exists() and time.monotonic() < deadline:
                 time.sleep(0.01)

@@ -16,9 +16,9 @@ class ConnectorAsOnGpu(KvferryConnector):
         super().register_kv_caches(kv_caches)
 
     def get_transfer_results(self, finished_req_ids):
-        self._last_blocks |= {load.request: load.blocks[-1] for load in self._plan.loads}
+        self._last_blocks |= {load.request: load.blocks[-1] for load in self._worker.plan.loads}
         results = super().get_transfer_results(finished_req_ids)
-        if (self._settings.socket_dir / "corrupt").exists():
+        if (self._setup.settings.socket_dir / "corrupt").exists():
             for request in results.finished_recving:
                 self._first_layer.view(torch.uint8)[self._last_blocks[request], 0, 0, 0] ^= 1
         return results

@@ -17,7 +17,7 @@ from tests.vllm import corrupting
 class ConnectorAsOnGpu(corrupting.ConnectorAsOnGpu):
     def register_kv_caches(self, kv_caches):
         read = NixlReader.read
-        flag = self._settings.socket_dir / "freeze"
+        flag = self._setup.settings.socket_dir / "freeze"
 
         def freeze_and_read(reader, *arguments):
             if not flag.exists():
@@ -32,7 +32,7 @@ class ConnectorAsOnGpu(corrupting.ConnectorAsOnGpu):
         super().register_kv_caches(kv_caches)
 
     def update_connector_output(self, connector_output):
-        if (report := connector_output.kv_connector_worker_meta) and (self._settings.socket_dir / "no-holds").exists():
+        if (report := connector_output.kv_connector_worker_meta) and (self._setup.settings.socket_dir / "no-holds").exists():
             report.held = ()
             report.released = tuple(hold for hold in report.released if not isinstance(hold, LoadHold))
         for request in connector_output.finished_recving or ():

@@ -37,10 +37,13 @@ PROMPT = list(range(100))
 NUM_CACHED = 32
 
 
-class Engine:
+class EngineCore:
     """A scheduler whose steps compute nothing. ``used`` collects the blocks of all requests that it has run."""
 
+    collective_rpc = resume_scheduler = add_lora = print  # The connector finds this object on the stack, and wraps these.
+
     def __init__(self, engine, case):
+        self.vllm_config = engine
         configure(engine, case.config)
         engine.kv_transfer_config = KVTransferConfig(
             **CONNECTOR,
@@ -114,7 +117,7 @@ def report(*, held=(), released=(), received=(), failed=()):
 
 def play(vllm_config, case):
     """Fail a load on rank 0, and some steps later on rank 1. The ranks in ``case.holders`` hold its blocks."""
-    engine = Engine(vllm_config, case)
+    engine = EngineCore(vllm_config, case)
     seen = SimpleNamespace()
     engine.run(engine.add(PROMPT[: NUM_CACHED + 1]))
     request = engine.add(PROMPT, build_response_params(Source("p", ("p:1",), "transfer"), []))

@@ -43,12 +43,17 @@ def minimal_config(daemon):
 
 
 @contextlib.asynccontextmanager
-async def serving(model, log, transfer, *extra_flags, within=(), forks=True, port=0, module="tests.vllm.forking", python=PYTHON):
+async def serving(
+    model, log, transfer, *extra_flags, within=(), forks=True, port=0, module="tests.vllm.forking", python=PYTHON, variables=()
+):
     """Start a ``vllm serve`` and yield its URL without waiting for it. Without ``forks``, each process repeats the imports."""
     port = port or free_port()
     connector = [f"--kv-transfer-config={json.dumps(transfer)}"] if transfer else []
     flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+    if "ConnectorAsOnGpu" in str(transfer):  # The command line does not show that this subclass is kvferry's.
+        environment.setdefault("KVFERRY_FEATURES", "all")
+    environment.update(variables)
     if _SEVERAL_SERVERS.search(" ".join(flags)):  # vLLM refuses to start with both.
         environment["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "0"
     python, module = (preload_vllm(python), module) if forks else (python, "vllm.entrypoints.cli.main")

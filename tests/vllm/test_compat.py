@@ -51,23 +51,32 @@ UNUSED_HOOKS = {
 SCRIPT = """
 import json, logging, sys
 from argparse import Namespace
+from dataclasses import replace
 from unittest.mock import patch
 from vllm.config import AuxOutputConfig, kv_transfer
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager
 from vllm.v1.worker.gpu_worker import Worker
-from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import find_missing
+from kvferry.workers.features import feature_set
+from kvferry.workers.features.declarations import FeatureUnavailableError, list_needs
+from kvferry.workers.vllm.features import ADAPTER, Place
 from kvferry.workers.vllm.compat import check
 from kvferry.workers.vllm_plugin import register
+from tests.support.engine_names import losses
 
 def list_subclasses(base):
     return [name for each in base.__subclasses__() for name in (each.__name__, *list_subclasses(each))]
 
+parts = [*ADAPTER.core, *(part for feature in ADAPTER.features for part in feature.parts)]
+in_some_releases = (Place.V1_RUNNER, Place.CASCADE, Place.CHECKSUMS, Place.REMAPPING)
+needs = list_needs(part for part in parts if part.place not in in_some_releases)
+needs += [need for feature in ADAPTER.features for need in feature.needs]
 has_managers = hasattr(kv_cache_interface, "ManagerConfig")
 found = {
     "kinds": list_subclasses(SingleTypeKVCacheManager if has_managers else kv_cache_interface.KVCacheSpec),
-    "missing": [need.name for need in find_missing([*check._API, *check._SCHEDULER, *check._WORKER, *check._WEIGHTS])],
+    "missing": [need.name for need in find_missing(needs, feature_set.find_version("vllm"))],
+    "unnoticed": losses.list_unnoticed(ADAPTER),
     "warnings": [],
 }
 found["loses experts"] = [
@@ -76,17 +85,16 @@ found["loses experts"] = [
 ]
 logging.getLogger("kvferry").addHandler(handler := logging.Handler())
 handler.emit = lambda record: found["warnings"].append(record.getMessage())
-with patch.object(check, "version", return_value="0.99.0"):
+with patch.object(check, "ADAPTER", replace(ADAPTER, tested=("0.30",))):
     import kvferry.workers.vllm.connector
     check.check_scheduler()
-    check.check_worker(object.__new__(Worker))
-    for base in Worker.__mro__:
-        if "finish_weight_update" in vars(base):
-            del base.finish_weight_update
-    try:
-        check.check_worker(object.__new__(Worker))
-    except ConfigError as error:
-        found["error"] = str(error)
+    check.check_worker()
+assert check.is_gpu_worker(object.__new__(Worker))
+del Worker.finish_weight_update
+try:
+    feature_set.FeatureSet(ADAPTER).require("weight_updates", Place.GPU_WORKER)
+except FeatureUnavailableError as error:
+    found["error"] = str(error)
 connector = kvferry.workers.vllm.connector.KvferryConnector
 found["extras"] = [name for name in sys.modules if name.startswith("kvferry._released.vllm.") and "cache_log" not in name]
 hooks = {name for base in connector.__bases__ for name in dir(base) if not name.startswith("_")}
@@ -168,7 +176,7 @@ def test_installed_vllm_has_every_api_that_the_connector_uses(found):
 
 def test_newer_vllm_version_runs_with_one_warning(found):
     [warning] = found["warnings"]
-    assert "not 0.99.0" in warning
+    assert "tested with vLLM 0.30, not" in warning
 
 
 def test_connector_asks_vllm_for_registrable_kv_memory_if_transfers_access_the_gpu_directly(found):
@@ -187,8 +195,11 @@ def test_only_the_v1_model_runner_may_load_kv_within_a_step(found):
 
 
 def test_missing_vllm_weight_update_hook_is_named_in_the_error(found):
-    assert "vLLM 0.99.0" in found["error"]
-    assert "Worker.finish_weight_update (to notice weight updates)" in found["error"]
+    assert "Worker.finish_weight_update" in found["error"]
+
+
+def test_removing_any_required_name_refuses_the_engine_or_turns_its_feature_off(found):
+    assert found["unnoticed"] == []
 
 
 def test_online_quantization_config_enters_fingerprint(found):

@@ -34,6 +34,10 @@ def test_connector_simulation_finds_the_injected_bugs():
     assert sum(int(seed) < 200 for seed in seeds) >= 10
 
 
+def test_engine_without_any_one_declared_name_is_right_or_refuses_to_start():
+    assert re.search(r"\d{3} refused, \d{3} reported off", simulate("--seeds=0", "--lose-names=1"))
+
+
 def test_audits_report_exactly_the_injected_corruption_for_each_kind_of_kv_cache():
     command = PYTHON, "-m", "tests.sim.vllm.audits", "0", "100"
     result = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)

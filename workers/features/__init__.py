@@ -10,11 +10,9 @@ and ``route`` serves them to routers.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 
 from kvferry.common.protocol.features import MAX_REASON_LENGTH, FeatureOff, OptionalFeature
 from kvferry.common.redact import redact
-from kvferry.workers.engine_check import Need, find_missing
 from kvferry.workers.features.journal import find_journal, open_journal
 
 log = logging.getLogger(__name__)
@@ -37,11 +35,3 @@ def report_on(feature: OptionalFeature) -> None:
     journal = find_journal()
     if journal and journal.record(feature.value, None):
         log.info("the feature %s is on again", feature.value)
-
-
-def check_needs(feature: OptionalFeature, needs: Iterable[Need]) -> bool:
-    """Return whether the engine has all ``needs``. If it does not, report that ``feature`` is off."""
-    missing = find_missing(needs)
-    if missing:
-        report_off(feature, f"this release of the engine lacks {missing[0].name}")
-    return not missing

@@ -59,14 +59,14 @@ class Part:
         start: Installs the part. It gets the place's context, and returns an object with hooks, or None. A string of the form
             ``module:function`` is imported only if the part starts.
         guard: Runs instead of ``start`` if the feature is off, with the context and the reason. It raises ConfigError if the
-            engine could then give wrong results.
+            engine could then give wrong results. It may return hooks that stand in for the feature's, and patches nothing.
     """
 
     place: str
     needs: tuple[Need, ...] = ()
     patches: tuple[Patch, ...] = ()
     start: Callable[[Any], object] | str | None = None
-    guard: Callable[[Any, str], None] | str | None = None
+    guard: Callable[[Any, str], object] | str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,10 +121,12 @@ class EngineAdapter:
 def declare_needs(
     purpose: str, names_by_prefix: Mapping[str, str], *, since: str = "", is_optional: bool = False
 ) -> tuple[Need, ...]:
-    """Return a need for each of the space-separated names after each prefix."""
+    """Return a need for each of the space-separated names after each prefix. ``name>=0.36`` sets one name's ``since``."""
     needs: list[Need] = []
     for prefix, names in names_by_prefix.items():
-        needs += (Need(prefix + name, purpose, since=since, is_optional=is_optional) for name in names.split())
+        for word in names.split():
+            name, _, first = word.partition(">=")
+            needs.append(Need(prefix + name, purpose, since=first or since, is_optional=is_optional))
     return tuple(needs)
 
 

@@ -20,12 +20,16 @@ class FeatureSet:
     """The features of one process. A feature that is off in one place stays off in those that start later.
 
     ``setting`` chooses the features, and defaults to ``KVFERRY_FEATURES``. Raises ConfigError if it is invalid.
+
+    Attributes:
+        left_out: The names of the features that the setting leaves out, and of those that require them.
     """
 
     def __init__(self, adapter: EngineAdapter, setting: str | None = None) -> None:
         self._adapter = adapter
         self._features = {feature.name: feature for feature in adapter.features}
         self._chosen = select_features(adapter, os.environ.get(VARIABLE, "") if setting is None else setting)
+        self.left_out = _list_left_out(adapter, self._chosen)
         self._off: dict[OptionalFeature, FeatureOff] = {}
         self._started: dict[OptionalFeature, Any] = {}
         self._hooks: list[object] = []
@@ -59,6 +63,11 @@ class FeatureSet:
             return FeatureOff(name, f"this release of the engine lacks {missing[0].name}")
         return None
 
+    def require(self, name: OptionalFeature, place: str) -> None:
+        """Check a part that applies only to some engines, from a feature's ``start``. Raises FeatureUnavailableError."""
+        if off := self.find_obstacle(name, place):
+            raise FeatureUnavailableError(off.reason, is_expected=off.expected)
+
     def is_on(self, name: OptionalFeature) -> bool:
         """Return whether a feature has started in this process."""
         return name in self._started and name not in self._off
@@ -82,8 +91,8 @@ class FeatureSet:
                 return
         self._off[feature.name] = off
         report_off(feature.name, off.reason, is_expected=off.expected)
-        if part.guard is not None:
-            _resolve(part.guard)(context, off.reason)
+        if part.guard is not None and (hooks := _resolve(part.guard)(context, off.reason)) is not None:
+            self._hooks.append(hooks)
 
     def _start_part(self, part: Part, context: object) -> object:
         hooks = None if part.start is None else _resolve(part.start)(context)
@@ -110,6 +119,14 @@ def find_version(package: str) -> str | None:
         return version(package)
     except PackageNotFoundError:
         return None
+
+
+def _list_left_out(adapter: EngineAdapter, chosen: frozenset[OptionalFeature]) -> frozenset[str]:
+    left_out: set[str] = set()
+    for feature in adapter.features:
+        if feature.name not in chosen or not left_out.isdisjoint(feature.requires):
+            left_out.add(feature.name.value)
+    return frozenset(left_out)
 
 
 def _find_missing(adapter: EngineAdapter, needs: list[Need]) -> list[Need]:

@@ -1,7 +1,8 @@
 """The vLLM KV connector, which hands KV off between instances and shares it through the KV store.
 
-Read ``connector`` first. vLLM loads it, and it delegates to ``scheduler_side`` in the scheduler process and to ``worker_side`` in
-each rank. For each engine step, the scheduler sends the ranks a *plan* (``metadata``), and each rank replies with a *report*.
+Read ``connector`` first. vLLM loads it, and it delegates to one of the ``roles``, which run ``scheduler_side`` in the scheduler
+process and ``worker_side`` in each rank. For each engine step, the scheduler sends the ranks a *plan* (``metadata``), and each
+rank replies with a *report*. That is the core, which patches nothing. ``features`` declares it, and all that is added to it.
 ``settings``, ``topology`` and ``constraints`` read and check the configuration. ``records`` has the scheduler's state of each
 request, and ``extras`` loads the features that only users of earlier releases need.
 

@@ -60,12 +60,14 @@ class SidecarStatus:
         sharding: How the engine divides KV among its ranks. It is set only if hand-offs send slices of KV instead of whole
             blocks, for engines whose blocks do not line up.
         store: How to reach the rank's KV store pool, or None while the rank is not attached to it.
+        features_left_out: The features that the rank's environment leaves out, which must be those of the scheduler.
     """
 
     address: str
     has_store: bool
     sharding: Sharding | None = None
     store: StoreAccess | None = None
+    features_left_out: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

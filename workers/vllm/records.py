@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
@@ -44,6 +46,22 @@ class Prefill:
     uncomputed: Sequence[int] = ()
 
 
+class Wait(NamedTuple):
+    """What a waiting request requires of the scheduling of all others.
+
+    Attributes:
+        needs_state: No hand-off will supply its recurrent state. vLLM must then not count a hybrid model's cached attention
+            blocks as a hit unless it also has the matching state.
+        is_recomputing: Its KV load has failed, and it waits for blocks to recompute its prompt. Other waiting requests are
+            postponed meanwhile, because one that got ahead could wait forever for the blocks that vLLM has reserved for this one.
+        num_reserved_blocks: The blocks that must stay free so that it can start running once it has loaded its KV.
+    """
+
+    needs_state: bool = False
+    is_recomputing: bool = False
+    num_reserved_blocks: int = 0
+
+
 @dataclass(slots=True, eq=False)
 class Record:
     """The connector's state for one request, from its arrival until it has finished and its KV hand-off has ended.
@@ -63,6 +81,7 @@ class Record:
         token_digest: The latest hash of the prompt's leading tokens, as (number of tokens, hash).
         num_final: How many tokens to keep after the current KV load, or None for all. With speculative decoding, the last few are
             recomputed, because their draft KV depends on later tokens that the prefill instance could only guess.
+        wait: Only :meth:`RecordTable.set_wait` changes it.
     """
 
     id: RequestId
@@ -80,6 +99,7 @@ class Record:
     is_counted: bool = False
     token_digest: tuple[int, bytes] | None = None
     num_final: int | None = None
+    wait: Wait = field(default_factory=Wait)
 
     @property
     def is_offered(self) -> bool:
@@ -112,6 +132,73 @@ class Record:
         digest = digest_of(tokens[:num_tokens], namespace)
         self.token_digest = num_tokens, digest
         return digest
+
+
+class RecordTable:
+    """The records of an engine's requests, with the indexes that spare each step a scan. Only its own methods change them.
+
+    Attributes:
+        unfinished: The records by request ID.
+        kept: Those of finished prefills, whose blocks vLLM keeps allocated until their hand-offs have ended.
+        prefills: The unfinished requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
+    """
+
+    def __init__(self) -> None:
+        self.unfinished: dict[RequestId, Record] = {}
+        self.kept: dict[RequestId, Record] = {}
+        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
+        self._just_finished: set[RequestId] = set()
+        self._waits = Counter[Wait]()  # Few values occur, however many requests wait.
+
+    @property
+    def needs_states(self) -> bool:
+        return any(wait.needs_state for wait in self._waits)
+
+    @property
+    def has_recomputing(self) -> bool:
+        return any(wait.is_recomputing for wait in self._waits)
+
+    def count_reserved_blocks(self) -> int:
+        return max((wait.num_reserved_blocks for wait in self._waits), default=0)
+
+    def reuses_id(self, record: Record) -> bool:
+        """Return whether a request with the same ID has finished since the last step.
+
+        The next step tells the ranks so, and they would apply that to the transfers of the new request too.
+        """
+        return record.id in self._just_finished
+
+    def add(self, record: Record) -> None:
+        self.unfinished[record.id] = record
+        self._waits[record.wait] += 1
+        if record.prefill is not None and record.prefill.is_first:
+            self.prefills[record.id] = record.prefill.name, record.request
+
+    def set_wait(self, record: Record, wait: Wait) -> None:
+        self._forget_wait(record)
+        record.wait = wait
+        self._waits[wait] += 1
+
+    def finish(self, req_id: RequestId) -> Record:
+        """Return the record of a request that has ended. It stays until :meth:`release` if its blocks are offered."""
+        record = self.unfinished.pop(req_id)
+        self.prefills.pop(req_id, None)
+        self._just_finished.add(req_id)
+        self._forget_wait(record)
+        if record.is_offered:
+            self.kept[req_id] = record
+        return record
+
+    def release(self, req_id: RequestId) -> Record | None:
+        return self.kept.pop(req_id, None)
+
+    def note_step(self) -> None:
+        self._just_finished.clear()
+
+    def _forget_wait(self, record: Record) -> None:
+        self._waits[record.wait] -= 1
+        if not self._waits[record.wait]:
+            del self._waits[record.wait]
 
 
 class RequestView(Mapping[RequestId, Request]):

@@ -34,7 +34,6 @@ from kvferry.workers.vllm.compat.requests import (
     truncate_prompt,
     unchain_block_copies,
 )
-from kvferry.workers.vllm.compat.runtime import reserve_for_loads, watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.speculation import force_token, rewind
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.extras import start_split_points
@@ -43,7 +42,7 @@ from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
-from kvferry.workers.vllm.records import Prefill, Record, RequestView
+from kvferry.workers.vllm.records import Prefill, Record, RecordTable, RequestView, Wait
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Shards, Topology
@@ -128,23 +127,9 @@ class SchedulerSide:
         # evicted from the prefix cache if that transfer fails.
         self._unverified: tuple[BlockId, ...] = ()
 
-        self._unfinished: dict[RequestId, Record] = {}
-        # The finished prefill requests whose blocks vLLM keeps allocated until their KV hand-off has ended.
-        self._kept: dict[RequestId, Record] = {}
-        self._requests = RequestView(self._unfinished)
-        # The unfinished prefill requests whose KV a decode instance will fetch, as (transfer ID, request) by request ID.
-        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
-        # The requests whose KV load has failed, and that wait for free blocks to recompute their prompts. The connector postpones
-        # all other waiting requests meanwhile, to avoid a deadlock: a request that got ahead in the queue could wait forever for
-        # the blocks that vLLM has reserved for these.
-        self._recomputing: set[Record] = set()
-        # The waiting requests that are loading or have loaded external KV, each with the number of further blocks that must stay
-        # free so that it can start running.
-        self._parked: dict[Record, int] = {}
-        # For models with both attention and recurrent layers: the waiting requests that no hand-off will supply with a recurrent
-        # state. While there are any, vLLM must not count cached attention blocks as a prefix cache hit unless it also has the
-        # matching state.
-        self._needing_states: set[Record] = set()
+        self._records = RecordTable()
+        self.requests: Mapping[RequestId, Request] = RequestView(self._records.unfinished)
+        self.prefills: Mapping[RequestId, tuple[RequestId, Request]] = self._records.prefills
         self._renewals = Renewals(lease_seconds)
 
         # The work to send to the ranks with the next step: KV to load, local prefills that no decode instance will fetch, and
@@ -153,19 +138,11 @@ class SchedulerSide:
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
         self._responses: list[_Response] = []
-        # The IDs of the requests that have finished since the last step. A new request that reuses one is postponed by a step.
-        # The next step tells the ranks that this ID has finished, and they would apply that to the new request's transfers too.
-        self._finished: set[RequestId] = set()
 
     @property
     def num_requests(self) -> int:
         """The number of unfinished requests in the engine."""
-        return len(self._unfinished)
-
-    @property
-    def requests(self) -> Mapping[RequestId, Request]:
-        """The unfinished requests in the engine."""
-        return self._requests
+        return len(self._records.unfinished)
 
     @property
     def may_skip_states(self) -> bool:
@@ -177,11 +154,12 @@ class SchedulerSide:
         Any other request may need a state from the KV store. The store is searched only beyond vLLM's own hit, so a longer hit
         could skip past the stored state.
         """
-        return self._groups.lags_only_in_states and not self._needing_states
+        return self._groups.lags_only_in_states and not self._records.needs_states
 
     def bind_pool(self, pool: BlockPool) -> None:
         """Finish the setup that needs vLLM's block pool, such as creating the KV store's scheduler."""
         self._pool = pool
+        self._may_chain_copies = may_chain_block_copies(pool)
         self.store = StoreScheduler(
             self._groups,
             pool,
@@ -191,8 +169,10 @@ class SchedulerSide:
             has_events=self._has_events,
             may_wait=not self._topology.is_lockstep,
         )
-        watch_prefix_cache_resets(pool, self._reset_prefix_cache)
-        reserve_for_loads(lambda: max(self._parked.values(), default=0))
+
+    def count_reserved_blocks(self) -> int:
+        """Return how many blocks must stay free so that a waiting request can start running after its load."""
+        return self._records.count_reserved_blocks()
 
     def add_request(self, request: Request, num_outputs: int = 0) -> None:
         """Register a new request.
@@ -215,8 +195,8 @@ class SchedulerSide:
         # loaded only once.
         if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:
             awaited = RequestId(get_sample_id(request, index))
-            record.first_sample = awaited if awaited in self._unfinished else None
-        elif record.source is not None and first_id in self._unfinished:
+            record.first_sample = awaited if awaited in self._records.unfinished else None
+        elif record.source is not None and first_id in self._records.unfinished:
             # Replace the dict instead of editing it, because the samples of one request may share it.
             request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}
             record.source = None
@@ -227,12 +207,12 @@ class SchedulerSide:
             # copied them from another prompt's response.
             if record.source.early:
                 drop_checksums(request)
-        self._plan_prefill(record, self._unfinished.get(first_id) or self._kept.get(first_id), num_outputs)
-        self._unfinished[record.id] = record
+        self._plan_prefill(record, self._records.unfinished.get(first_id) or self._records.kept.get(first_id), num_outputs)
+        self._records.add(record)
         if self.splits is None and (request.kv_transfer_params or {}).get("may_share"):
             self.splits = start_split_points()
         if not (request.kv_transfer_params or {}).get("do_remote_prefill"):
-            self._needing_states.add(record)
+            self._records.set_wait(record, record.wait._replace(needs_state=True))
         if not self.weights.is_checking:
             self._admit(record)
 
@@ -242,7 +222,7 @@ class SchedulerSide:
             _report_identity(self.weights.identity)
             self._isolate_stale_kv()
         if not self.weights.is_checking:
-            for record in self._unfinished.values():
+            for record in self._records.unfinished.values():
                 if not record.is_admitted:
                     self._admit(record)
 
@@ -271,13 +251,13 @@ class SchedulerSide:
 
     def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
         """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
-        record = self._unfinished[request.request_id]
-        if self.weights.is_checking or record.id in self._finished or self._awaits_first_sample(record):
+        record = self._records.unfinished[request.request_id]
+        if self.weights.is_checking or self._records.reuses_id(record) or self._awaits_first_sample(record):
             return None, False
         if record.has_failed_load:
             record.has_failed_load = False
             return None, False
-        if self._recomputing and record not in self._recomputing:
+        if self._records.has_recomputing and not record.wait.is_recomputing:
             return None, False
         if record.source is None:
             if self._shorten_later_sample(record, computed):
@@ -309,11 +289,11 @@ class SchedulerSide:
         # the state, expecting the hand-off to supply it. But vLLM skips the hand-off if a cached partial block covers the few
         # remaining tokens. So postpone the request, and make its next cache lookup require the state.
         if self.may_skip_states and tokens <= self._count_partial_hit():
-            self._needing_states.add(record)
+            self._records.set_wait(record, record.wait._replace(needs_state=True))
             return None, False
         # A step may wait for arriving KV only if this is the engine's only request. The wait would block all others, and could
         # deadlock two engines that prefill for each other.
-        is_alone = len(self._unfinished) == 1 and self._may_share
+        is_alone = len(self._records.unfinished) == 1 and self._may_share
         # A step can compute the end of a prompt while the prefix's KV is still arriving, but only if the prefix ends on a block
         # boundary. Transfers write whole blocks, and would otherwise overwrite KV that the step computes.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
@@ -323,18 +303,17 @@ class SchedulerSide:
 
     def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
-        record = self._unfinished[request.request_id]
+        record = self._records.unfinished[request.request_id]
         record.num_earlier_outputs = request.num_output_tokens
-        self._recomputing.discard(record)
-        self._needing_states.discard(record)
-        self._parked.pop(record, None)
+        num_reserved = 0
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens
-            self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
+            num_reserved = self._groups.count_window_blocks(min(num_left, self._step_tokens))
             # The hand-off can include the first output token, whose KV may not fit into the prompt's last block. Reserve one more
             # block in each KV cache group for it.
             if self._groups.transfers_last_token:
-                self._parked[record] += len(self._groups.members)
+                num_reserved += len(self._groups.members)
+        self._records.set_wait(record, Wait(num_reserved_blocks=num_reserved))
         # The prefill instance's KV is requested only once. After a preemption, the prompt is recomputed locally.
         source = record.source
         record.source = None
@@ -369,11 +348,19 @@ class SchedulerSide:
         num_cached = load.there * self._groups.block_tokens
         adapter = get_adapter(request)
         ends = self._groups.find_ends(transferred)
-        planned = Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends)
-        sizes = tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members)
-        planned = replace(planned, block_tokens=sizes)
-        if self._has_checksums and lacks_checksums(request):
-            planned = replace(planned, needs_checksums=True)
+        planned = Load(
+            request=record.id,
+            source=source,
+            blocks=load.blocks,
+            cached_tokens=num_cached,
+            digest=digest,
+            in_step=in_step,
+            adapter=adapter,
+            num_missing=num_missing,
+            ends=ends,
+            block_tokens=tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members),
+            needs_checksums=self._has_checksums and lacks_checksums(request),
+        )
         self._loads.append(planned)
         if num_provisional := self._groups.count_provisional():
             record.num_final = end - num_provisional
@@ -407,14 +394,14 @@ class SchedulerSide:
         The draft model's KV for those tokens depends on the tokens after them, which the prefill instance could only guess.
         """
         for req_id in map(RequestId, requests):
-            record = self._unfinished.get(req_id)
+            record = self._records.unfinished.get(req_id)
             if record is not None and record.num_final is not None:
                 rewind(record.request, record.num_final)
                 record.num_final = None
 
     def count_unfinished(self, requests: Iterable[str]) -> int:
         """Return how many of the requests have neither finished nor been aborted."""
-        return sum(request in self._unfinished for request in requests)
+        return sum(request in self._records.unfinished for request in requests)
 
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Order the ``requests`` whose KV loads have failed behind waiting requests that hold blocks, but ahead of new ones.
@@ -428,9 +415,9 @@ class SchedulerSide:
         """
         for req_id in map(RequestId, requests):
             # A request that was aborted while its KV was loading is no longer tracked, and needs no recomputation.
-            if (record := self._unfinished.get(req_id)) is not None:
+            if (record := self._records.unfinished.get(req_id)) is not None:
                 record.has_failed_load = True
-                self._recomputing.add(record)
+                self._records.set_wait(record, record.wait._replace(is_recomputing=True))
 
     def evict_failed_split(self) -> None:
         """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache.
@@ -441,19 +428,19 @@ class SchedulerSide:
 
     def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
-        if may_chain_block_copies(self._pool):
+        if self._may_chain_copies:
             unchain_block_copies(step)
         if self._responses:
             self._unwanted += [response.request for response in self._responses if not response.params["do_remote_prefill"]]
         prompts, started = self._offer_prompts(step) if self.prefills else ((), ())
-        stored = self.store.build_plan(step, self._requests)
+        stored = self.store.build_plan(step, self.requests)
         checksums = self._list_checksums(step) if self._has_checksums else ()
         transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
         self._loads = []
         self._unwanted = []
         self._declined = []
         self._responses = []
-        self._finished.clear()
+        self._records.note_step()
         renewed = self._renewals.take_due(time.monotonic())
         asked = () if self.splits is None else self.splits.take_asked()
         if not (any(transfers) or asked or renewed or started or checksums) and stored is EMPTY_STORE_PLAN:
@@ -462,12 +449,7 @@ class SchedulerSide:
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
-        record = self._unfinished.pop(request.request_id)
-        self._finished.add(record.id)
-        self.prefills.pop(record.id, None)
-        self._recomputing.discard(record)
-        self._needing_states.discard(record)
-        self._parked.pop(record, None)
+        record = self._records.finish(request.request_id)
         self._renewals.discard(record.id)
         if self.splits is not None:
             self.splits.ended(record.id)
@@ -482,7 +464,7 @@ class SchedulerSide:
         if prefill is None or (prefill.is_first and not is_kept):
             return False, None
         if is_kept:
-            self._keep(record, prefill, blocks)
+            self._hold_windows(prefill, blocks)
             if not has_succeeded(request):
                 self._unwanted.append(record.id)
                 return True, None
@@ -499,8 +481,21 @@ class SchedulerSide:
     def release_sent(self, requests: Iterable[str]) -> None:
         """Forget the requests whose hand-offs have ended, and release the blocks that the connector kept allocated for them."""
         for req_id in map(RequestId, requests):
-            if (record := self._kept.pop(req_id, None)) is not None and record.prefill is not None:
+            if (record := self._records.release(req_id)) is not None and record.prefill is not None:
                 self._pool.free_blocks(record.prefill.held)
+
+    def reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
+        """Reset vLLM's prefix cache, and have the ranks check whether their weights have changed.
+
+        Operators reset the cache around a weight update, so this catches updates that bypass the workers' hooks.
+        """
+        self.weights.request_check()
+        self.store.release_blocks()
+        # A reset publishes AllBlocksCleared, on which KV event subscribers also forget the blocks that are still in the KV store.
+        # Mark those blocks as unpublished, so that each gets a new event when a request finds it.
+        if is_cleared := reset():
+            self.store.forget_events()
+        return is_cleared
 
     def _list_checksums(self, step: Step) -> tuple[tuple[RequestId, bytes], ...]:
         return tuple((response.request, get_checksums(step, response.request)) for response in self._responses)
@@ -517,7 +512,7 @@ class SchedulerSide:
 
         Only the first sample loads the prompt's KV. The others then find it in vLLM's prefix cache.
         """
-        first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
+        first = None if record.first_sample is None else self._records.unfinished.get(record.first_sample)
         # The shared prompt is in the prefix cache once the first sample has finished loading KV and has output a token. The token
         # alone does not prove it, because one that the prefill instance sampled can be output earlier.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
@@ -534,7 +529,7 @@ class SchedulerSide:
         request = record.request
         first_id = RequestId(get_first_sample_id(record.request))
         is_redundant = (
-            record.prefill is not None and first_id in self._kept and has_plain_prompt(request) and may_reuse_kv(request)
+            record.prefill is not None and first_id in self._records.kept and has_plain_prompt(request) and may_reuse_kv(request)
         )
         if is_cut := is_redundant and request.num_prompt_tokens - computed > self._groups.block_tokens:
             truncate_prompt(request, 1)
@@ -564,7 +559,6 @@ class SchedulerSide:
                 skip_checksums(request)
         else:
             record.prefill = Prefill(name, num_outputs=num_outputs)
-            self.prefills[record.id] = name, request
         if num_held_back:
             self._cut_prompt(request, request.num_prompt_tokens - num_held_back)
         elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
@@ -591,7 +585,7 @@ class SchedulerSide:
         completed = []
         started = []
         for req_id, count in step.num_scheduled_tokens.items():
-            record = self._unfinished[req_id]
+            record = self._records.unfinished[req_id]
             request = record.request
             prefill = record.prefill
             if prefill is None or not prefill.is_first or request.num_computed_tokens >= request.num_prompt_tokens:
@@ -617,18 +611,18 @@ class SchedulerSide:
         length += len(prefill.uncomputed)
         whole = length + groups.num_held_back
         return Prompt(
-            record.id,
-            prefill.name,
-            () if tables is None else groups.blocks(tables, whole),
-            self._compute_digest(record, length),
-            length if prefill.is_cut else 0,
-            get_adapter(request),
-            groups.has_all_tokens,
-            Namespace(request.cache_salt or ""),
-            length,
-            groups.find_ends(whole),
-            groups.count_blocks(whole) if tables is None else (),
-            self._has_checksums,
+            request=record.id,
+            name=prefill.name,
+            blocks=() if tables is None else groups.blocks(tables, whole),
+            digest=self._compute_digest(record, length),
+            tokens=length if prefill.is_cut else 0,
+            adapter=get_adapter(request),
+            has_all_tokens=groups.has_all_tokens,
+            namespace=Namespace(request.cache_salt or ""),
+            num_tokens=length,
+            ends=groups.find_ends(whole),
+            num_blocks=groups.count_blocks(whole) if tables is None else (),
+            has_checksums=self._has_checksums,
         )
 
     def _fill_params(self, response: _Response) -> None:
@@ -668,24 +662,11 @@ class SchedulerSide:
         digest = with_field(digest, Field.WEIGHTS, self._get_weight_salt(record))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
-    def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
-        """Reset vLLM's prefix cache, and have the ranks check whether their weights have changed.
-
-        Operators reset the cache around a weight update, so this catches updates that bypass the workers' hooks.
-        """
-        self.weights.request_check()
-        self.store.release_blocks()
-        # A reset publishes AllBlocksCleared, on which KV event subscribers also forget the blocks that are still in the KV store.
-        # Mark those blocks as unpublished, so that each gets a new event when a request finds it.
-        if is_cleared := reset():
-            self.store.forget_events()
-        return is_cleared
-
     def _isolate_stale_kv(self) -> None:
         """Purge the previous weights' KV from vLLM's prefix cache, so that it is not shared under the new weights' identity."""
         self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
-        for record in self._unfinished.values():
+        for record in self._records.unfinished.values():
             if record.request.num_computed_tokens or is_loading(record.request):
                 record.is_stale = True
                 # This request keeps its KV from the old weights, so all blocks that it computes from now on are tainted too. A
@@ -693,12 +674,8 @@ class SchedulerSide:
                 record.request.cache_salt = uuid.uuid4().hex
                 rehash_blocks(record.request)
 
-    def _keep(self, record: Record, prefill: Prefill, blocks: tuple[list[int], ...]) -> None:
-        """Track a finished prefill until its hand-off ends.
-
-        vLLM has freed the blocks that left a sliding window, so this takes references on those that the hand-off still needs.
-        """
-        self._kept[record.id] = record
+    def _hold_windows(self, prefill: Prefill, blocks: tuple[list[int], ...]) -> None:
+        """Take references on the blocks of a hand-off that vLLM has freed because they left a sliding window."""
         if any(self._groups.windows):
             left = set(chain.from_iterable(blocks))
             prefill.held = [self._pool.blocks[block] for block in chain.from_iterable(prefill.blocks) if block not in left]

@@ -42,6 +42,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "gpudirect": parse_bool,
     "device_path": lambda text: parse_enum(text, DevicePath),
     "reshard": parse_bool,
+    "handoff_connector": parse_name,
 }
 
 
@@ -67,6 +68,7 @@ class Settings:
         reshard: Whether to hand KV off in a format that is the same for all parallel sizes.
         device_path: Whether hand-offs go from device to device, and how.
         sidecar: The options of the sidecar that the engine starts, or None if it starts none.
+        handoff_connector: The child of a MultiConnector that performs the hand-offs; empty to go by what the children declare.
     """
 
     socket_dir: Path | None
@@ -83,6 +85,7 @@ class Settings:
     reshard: bool = False
     device_path: DevicePath = DevicePath.STAGED
     sidecar: Mapping[str, object] | None = field(default=None, repr=False)
+    handoff_connector: str = ""
 
     @property
     def is_direct(self) -> bool:

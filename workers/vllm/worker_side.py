@@ -31,22 +31,17 @@ from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
-from kvferry.workers.vllm.compat.check import check_worker
-from kvferry.workers.vllm.compat.device_memory import read_page_table_budget
-from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
-from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
+from kvferry.workers.vllm.compat.polling import IdleAffinity
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
 from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
-from kvferry.workers.vllm.first_token.rank import RankTokens
 from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.identity.fingerprint import list_kv_settings
+from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.identity.timeline import ModelChange
-from kvferry.workers.vllm.identity.watcher import WeightWatcher
-from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import Load, LoadHold, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
@@ -115,8 +110,11 @@ class WorkerSide:
     Args:
         device: The device that holds the cache, or None if it is in host memory.
         store_obstacle: Why the engine cannot use the KV store, if it cannot.
-        weights: The tracker of the rank's weights, if one was created before a process snapshot. By default, a new one is
-            created.
+        weights: The identity of the rank's weights. By default, they are taken never to change.
+        features_left_out: The features that the rank's environment leaves out, to report to the scheduler.
+
+    Attributes:
+        idle_affinity: If set, it confines the rank's thread to one core during empty steps.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -134,23 +132,24 @@ class WorkerSide:
         *,
         device: Device | None,
         store_obstacle: str = "",
-        weights: WeightWatcher | None = None,
+        weights: RankWeights | None = None,
+        features_left_out: frozenset[str] = frozenset(),
     ) -> None:
-        check_worker(worker := find_caller("WorkerBase"))
+        self._features_left_out = features_left_out
         self._cache = RankCache(engine, config, kv_caches, topology, reshard=settings.reshard)
         self._layout = self._cache.format.layout
         self._layers = {layer.name: number for number, layer in enumerate(self._cache.layers) if self._cache.format.is_layerwise}
         self.rank = rank = topology.rank
-        local_rank = (
+        self.local_rank = (
             0 if settings.has_daemon_per_rank else topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine)
         )
         settings_of_engine = settings
         settings = settings.of_rank(topology.server_rank, topology.dp_index)
         settings = localize_listener(settings, is_first=topology.server_rank == 0)
         self._shards = parts = choose_shards(topology.tp_rank, topology.tp_size, settings)
-        self.weights = weights or WeightWatcher(worker, rank, settings.weight_version)
+        self.weights = weights or RankWeights(engine, rank, settings.weight_version)
         self.weights.on_update = self._follow_weights
-        install_weight_fetcher(worker, settings.socket_dir, local_rank)
+        self.socket_dir = settings.socket_dir
         self._identity = self.weights.report.identity
         self._fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
         if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
@@ -160,7 +159,6 @@ class WorkerSide:
         memory = self._cache.find_memory()
         self._staging = None
         if device is not None:
-            device.page_tables = read_page_table_budget(worker)
             create_packer = None if parts.is_cut else partial(Packer, self._cache.model, rank, memory)
             self._staging = DeviceCache(device, memory, layout, settings, create_packer, is_packed=self._cache.is_packed)
             layout = self._staging.pool_layout
@@ -178,18 +176,14 @@ class WorkerSide:
             info,
             parts,
             self._cache.format.group_layers,
-            local_rank=local_rank,
+            local_rank=self.local_rank,
             wants_store=not store_obstacle and settings.store_dir is None,
             store=_request_store(settings_of_engine, topology, self._share, store_obstacle),
             topology=topology,
             device_cache=self._staging,
         )
         groups = replace(read_groups(config, topology.dcp_size), lookahead=count_lookahead(engine))
-        self.first_tokens = RankTokens(engine, groups, topology, worker.model_runner)
-        if self.first_tokens.is_sender:
-            self.agent.send_first_tokens()
         self.agent.start()
-        watch_unmapping(worker, self.agent.abandon_prefills)
         # This lock keeps store reads and writes from starting while the KV cache is being relocated into or out of the sidecar's
         # shared memory.
         self._copying = threading.Lock()
@@ -208,8 +202,7 @@ class WorkerSide:
         self._is_lockstep = topology.is_lockstep
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
-        self._cores = IdleAffinity()
-        self._is_polling = is_worker_process()
+        self.idle_affinity: IdleAffinity | None = None
         self._relocate_cache()
 
     def close(self) -> None:
@@ -316,17 +309,13 @@ class WorkerSide:
         """
         if self._may_wait:
             self._may_wait = False
-            # Pin this idle rank's thread to the last CPU core, so that its busy-polling leaves the other cores to busy engines.
-            # Do so only in a separate worker process. A rank without one runs on the scheduler's thread, so the schedulers of all
-            # engines on the host would be pinned to that same core.
-            if self._staging is None and self._is_polling:
-                self._cores.rest()
+            if self.idle_affinity is not None:
+                self.idle_affinity.rest()
             self.agent.wait_for_loads()
             if self._store is not None:
                 self._store.wait_briefly()
         ended = self.agent.take_finished(finished)
         self._held += ended.held
-        self.first_tokens.receive(ended.first_tokens, self.weights.adapters)
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
         if fetched.requests or fetched.lost:
             ended = replace(ended, received=ended.received | fetched.requests, failed=ended.failed | fetched.lost)
@@ -341,8 +330,8 @@ class WorkerSide:
         news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
         held = tuple(self._held)
         self._held = []
-        first_tokens = self.first_tokens.take_received()
-        return RankReport(*news, held, first_tokens=first_tokens) if held or first_tokens or any(news) else None
+        changes = self.weights.changes.take()
+        return RankReport(*news, held, model_changes=changes) if held or changes or any(news) else None
 
     def take_status(self) -> dict[int, SidecarStatus]:
         """Return this rank's sidecar status if it has changed since the last call."""
@@ -351,7 +340,7 @@ class WorkerSide:
         status = self.agent.address, self._store is not None, sharding, access
         previous = self._reported
         self._reported = status
-        return {} if status == previous else {self.rank: SidecarStatus(*status)}
+        return {} if status == previous else {self.rank: SidecarStatus(*status, self._features_left_out)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
         # The KV store needs the sidecar to allocate its blocks, which the sidecar does only for workers that register with an
@@ -375,8 +364,8 @@ class WorkerSide:
 
     def _enter_step(self, *, is_idle: bool) -> None:
         self._may_wait = is_idle and not self._is_lockstep
-        if not is_idle:
-            self._cores.work()
+        if self.idle_affinity is not None and not is_idle:
+            self.idle_affinity.work()
         self._relocate_cache()
 
     def _get_base_fingerprint(self) -> Fingerprint:
@@ -448,15 +437,6 @@ class WorkerSide:
                 view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
         where = "the sidecar's arena" if attachment else "the engine's private memory"
         log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
-
-
-def watch_rank_weights(settings: Settings, topology: Topology) -> WeightWatcher:
-    """Identify the calling worker's weights before a process snapshot, because their files may change before the restore."""
-    worker = find_caller("WorkerBase")
-    check_worker(worker)
-    weights = WeightWatcher(worker, topology.rank, settings.weight_version)
-    weights.start()
-    return weights
 
 
 def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:

@@ -82,6 +82,7 @@ class ProxyMonitor:
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
         self.features: frozenset[str] = frozenset()
+        self.features_left_out: frozenset[str] = frozenset()
         self.has_rust_frontend = False
         self.free_tokens = math.inf
         self.hit_tokens = self.num_computed = 0

@@ -21,6 +21,7 @@ _NAMES = (
     "num_requests_waiting_by_reason",
     "prompt_tokens_total",
     "request_success_total",
+    "kvferry_feature_left_out",
     "kvferry_first_tokens_total",
     "kvferry_lost_prompts_total",
     "kvferry_prompt_tokens_total",

@@ -160,7 +160,7 @@ def test_block_reported_as_stored_twice_is_gone_after_one_removal_event(monkeypa
         return events
 
     core = SimpleNamespace()
-    monkeypatch.setattr(cache_feed, "find_on_stack", lambda _: core)
+    monkeypatch.setattr(cache_feed, "require_on_stack", lambda _: core)
     pool = SimpleNamespace(enable_kv_cache_events=True, take_events=take_events, emit_cached_block_events=queue.append)
     cache_feed.follow_pool(pool, [None], is_polled=False)
     pool.emit_cached_block_events(stored)

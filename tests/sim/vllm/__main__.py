@@ -6,7 +6,7 @@ A seed draws a ``plan``, which a ``world`` runs and checks, with its ``clients``
 ``sidecar``, and may have ``siblings`` in a MultiConnector. Its symbolic ``model`` checks every position that a step reads. Only
 the ``edges`` are replaced: the ``worker``, the ``device``, the kernel for ``checksums``, the sockets and the ``threads``.
 Each run ends with one of the agent ``turns``. ``scenarios`` are short fixed schedules, and ``planted`` has the bugs that the
-seeds must find.
+seeds must find. ``lost_names`` runs a pair without each of vLLM's names.
 """
 
 import argparse
@@ -22,7 +22,7 @@ _ENVIRONMENT = {"PYTHONHASHSEED": "0", "VLLM_LOGGING_LEVEL": "ERROR", "VLLM_NO_U
 if not _ENVIRONMENT.items() <= os.environ.items():
     os.execve(sys.executable, sys.orig_argv, os.environ | _ENVIRONMENT)  # noqa: S606
 
-from tests.sim.vllm import early_scenarios, lookahead_scenarios  # noqa: E402, F401 - they add to SCENARIOS
+from tests.sim.vllm import early_scenarios, lookahead_scenarios, lost_names  # noqa: E402, F401 - two only add to SCENARIOS
 from tests.sim.vllm.audits import runs as audited_runs  # noqa: E402
 from tests.sim.vllm.plan import FAMILIES, draw_plan  # noqa: E402
 from tests.sim.vllm.planted import EXPOSED_BY, PLANTED, plant  # noqa: E402
@@ -108,6 +108,7 @@ def main():
     parser.add_argument("--plant", choices=[*PLANTED, "each"], help="plant this bug, or check that the seeds find each")
     parser.add_argument("--scenarios", action="store_true", help="run the fixed scenarios before the seeds")
     parser.add_argument("--audited", type=int, default=0, help="also run this many seeds with audits and damaged copies")
+    parser.add_argument("--lose-names", type=int, default=0, metavar="N", help="also rename every N-th name that is declared")
     options = parser.parse_args()
     seeds = range(options.first, options.first + options.seeds)
     run(0)  # This imports the rest of vLLM, which the collector then need not visit again.
@@ -120,6 +121,8 @@ def main():
             num_broken = (play_scenarios() if options.scenarios else 0) + search(seeds, options.family)
             if options.audited:
                 num_broken += audited_runs.search(range(options.first, options.first + options.audited))
+            if options.lose_names:
+                num_broken += lost_names.search(options.lose_names)
             return bool(num_broken)
         world = World(draw_plan(options.seed, options.family), is_traced=True).run()
         print(*world.trace, world.plan, *world.violations, sep="\n")

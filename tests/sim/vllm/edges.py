@@ -3,11 +3,13 @@
 import asyncio
 import logging
 import os
+import sys
 import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from types import SimpleNamespace
+from unittest import mock
 
 import msgspec
 from vllm.v1.engine import core
@@ -20,12 +22,14 @@ from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
+from kvferry.workers import engine_check
 from kvferry.workers.handoff import link
 from kvferry.workers.session import attachment, endpoint
 from kvferry.workers.vllm import connector, metadata
+from kvferry.workers.vllm.audit import hooks  # noqa: F401 - an import during a run would keep that run's clock
 from kvferry.workers.vllm.cache import rank
-from kvferry.workers.vllm.compat import check
 from kvferry.workers.vllm.handoff import device_cache, loads
+from kvferry.workers.vllm.roles import setup, worker
 from kvferry.workers.vllm.sidecar import runtime
 from kvferry.workers.vllm.store import chains, index
 from kvferry.workers.vllm.store import rank as store_rank
@@ -36,6 +40,8 @@ from tests.sim.handoff.sockets import Socket
 from tests.sim.loop import Life, current
 from tests.sim.vllm import threads
 from tests.sim.vllm.device import Copier
+
+engine_check._exists = cache(engine_check._exists)  # Every rank of every run repeats the start-up check.
 
 _NO_DOORBELL = SimpleNamespace(close=lambda: None, join=lambda _: True)
 
@@ -139,8 +145,8 @@ def replace_edges(world):
         (store_scheduler, "identify_socket", lambda _: (1 + world.plan.has_remote_ranks,)),
         (base, "DoorbellReader", lambda *_: _NO_DOORBELL),
         (SimLink, "_require_bounded", _ignore),
-        (check, "_check", _ignore),
-        (connector, "read_topology", lambda engine: replace(read_topology(engine), is_lockstep=world.plan.is_lockstep)),
+        (sys, "argv", ["vllm", "serve"]),
+        (setup, "read_topology", lambda engine: replace(read_topology(engine), is_lockstep=world.plan.is_lockstep)),
         (device_cache, "Copier", Copier),
         (connector.KvferryConnector, "is_on_gpu", staticmethod(lambda _: True)),
         (connector.KvferryConnector, "open_device", lambda self, _: self._vllm_config.simulated_engine.device),
@@ -152,7 +158,7 @@ def replace_edges(world):
         (chains, "_CHUNK_KEYS", 4),
         (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),
         # Each worker sets these three for itself.
-        (connector, "get_process_groups", None),
+        (worker, "get_process_groups", None),
         (rank, "gather_stages", None),
         (kv_connector, "get_kv_transfer_group", None),
         (kv_connector, "is_forward_context_available", lambda: True),
@@ -163,6 +169,7 @@ def replace_edges(world):
         (logger, "propagate", False),
     )
     with ExitStack() as stack:
+        stack.enter_context(mock.patch.dict(os.environ, KVFERRY_FEATURES=world.plan.features))
         for target, name, replacement in replacements:
             stack.callback(setattr, target, name, vars(target)[name])
             setattr(target, name, replacement)

@@ -7,6 +7,8 @@ from kvferry.common.prefixes.prefix_hashes import shorten_hash
 
 def has_wrong_feed(core, pool):
     """Return whether the feed has a block that the pool lacks, or claims to be complete but lacks a whole block."""
+    if not hasattr(core, "kvferry_request_cache_update"):  # The feature is off.
+        return False
     follower = core.kvferry_request_cache_update.__self__
     follower._collect()
     reader = follower._log._reader

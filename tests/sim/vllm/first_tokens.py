@@ -33,7 +33,8 @@ class SplitJob:
         random = world.make_random(f"sampling {name}")
         of_prefill, of_decode, self._is_usable = random.choice(_SETTINGS)
         self.prefill = replace(job, num_tokens=1, stop="", sampling=of_prefill | {"stop_token_ids": job.list_stop_tokens()})
-        self.decode = replace(job, sampling=of_decode, order=random.choice((None, ModelOrder())))
+        order = random.choice((None, ModelOrder())) if world.plan.has("failover") else None
+        self.decode = replace(job, sampling=of_decode, order=order)
 
     def check_safety(self, prefill, decode, first, response):
         job = self.decode
@@ -49,6 +50,8 @@ class SplitJob:
 
     def check_usefulness(self, decode, response):
         """Call this only if kvferry has performed the hand-off."""
+        if not self._world.plan.has("first_token"):
+            return
         job = self.decode
         faults = self._world.faults
         managers = {group.manager_cls.__name__ for group in decode.kv_cache.scheduled.kv_cache_groups}

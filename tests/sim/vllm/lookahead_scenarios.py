@@ -22,7 +22,7 @@ async def _count_stored(world, send, engine, prompt):
 
 
 async def _store_as_released(world, send, engine, prompt):
-    with mock.patch.object(engine.connectors[0]._scheduler.store.chains, "lookahead", 0, create=True):
+    with mock.patch.object(engine.connectors[0]._scheduler.side.store.chains, "lookahead", 0, create=True):
         await _count_stored(world, send, engine, prompt)
 
 

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, fields, replace
 from random import Random
 
+from kvferry.workers.features.feature_set import FeatureSet
+from kvferry.workers.vllm.features import ADAPTER
 from tests.vllm.gpu_configs import COMPATIBLE, Config
 
 MAX_UNITS = 8
@@ -15,6 +17,7 @@ FAMILIES = sorted({config.model for pair in COMPATIBLE.values() for config in pa
 _STATE_FAMILIES = ("mamba", "gdn", "kimi", "glm5")
 # The model has no states or rings for draft tokens, and the DFlash cache is declared without room for them.
 _WITHOUT_DRAFTS = (*_STATE_FAMILIES, "v4.1", "dflash")
+_WITHOUT_WINDOWS = ("dense", "mla", "v3.2", "mamba", "gdn", "kimi")
 _BLOCK_MAJOR_FAMILIES = ("v4.1", "glm5", "mla draft")
 
 
@@ -94,6 +97,10 @@ class Plan:
     traffic: Traffic
     faults: Faults
     is_lockstep: bool = False
+    features: str = "all"
+
+    def has(self, feature):
+        return feature not in FeatureSet(ADAPTER, self.features).left_out
 
 
 # Each fault's rate, and the share of the runs that have it.
@@ -114,6 +121,22 @@ _CHECKSUMS = {(False, False): 0.65, (True, True): 0.25, (True, False): 0.05, (Fa
 
 
 def draw_plan(seed, family=None):
+    """Return a seed's plan. A quarter of them run the core alone, or leave some features out."""
+    plan = draw_full_plan(seed, family)
+    random = Random(f"{seed} features")
+    share = random.choices((1.0, 0.7, 0.0), (0.75, 0.15, 0.1))[0]
+    chosen = [feature.name for feature in ADAPTER.features if random.random() < share]
+    if plan.engines[0].config.model not in _WITHOUT_WINDOWS:  # The engine would refuse to start.
+        chosen.append("load_reserve")
+    plan = replace(plan, features="all" if share == 1 else ",".join(["core", *chosen]))
+    if not plan.has("weight_updates"):  # The engine refuses the flags and routes that these need.
+        plan = replace(plan, has_adapters=False, faults=replace(plan.faults, cache_resets=0, weight_updates=0, sleeps=0))
+    if not plan.has("failover"):  # Its API server then announces no trails, so routers resume nothing there.
+        plan = replace(plan, traffic=replace(plan.traffic, interrupted=0.0))
+    return plan
+
+
+def draw_full_plan(seed, family=None):
     random = Random(f"{seed} plan")
     configs = _draw_configs(random, family or random.choice([*FAMILIES, *_STATE_FAMILIES]))
     roles = random.choice((("kv_producer", "kv_consumer"), ("kv_producer", "kv_consumer"), ("kv_both", "kv_both")))

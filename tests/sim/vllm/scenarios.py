@@ -10,7 +10,10 @@ from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from kvferry.errors import ConfigError
+from kvferry.workers.vllm.metadata import SidecarStatus
 from kvferry.workers.vllm.resume.messages import ModelOrder
+from kvferry.workers.vllm.roles.messages import RankHandshake
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
@@ -27,13 +30,13 @@ _PREFILL = {"do_remote_decode": True}
 SCENARIOS = {}
 
 
-def _scenario(*engines, sibling="", has_adapters=False, has_remote_ranks=False, is_lockstep=False):
+def _scenario(*engines, sibling="", has_adapters=False, has_remote_ranks=False, is_lockstep=False, features="all"):
     def register(script):
         async def run(world):
             await script(world, Clients(world).send, *world.engines)
             await world.settle()
 
-        plan = Plan(1, engines, sibling, has_adapters, has_remote_ranks, 0, 0.0, Traffic(), Faults(), is_lockstep)
+        plan = Plan(1, engines, sibling, has_adapters, has_remote_ranks, 0, 0.0, Traffic(), Faults(), is_lockstep, features)
         SCENARIOS[script.__name__] = plan, run
         return script
 
@@ -324,7 +327,9 @@ async def handoff_skips_cached_attention_without_its_state(world, send, prefill,
         source = (await send(prefill, f"p{number}", Job(prompt, 1), dict(_PREFILL)).done).params
         response = send(decode, name := f"d{number}", Job(prompt, 2), source)
         await _reach(world, lambda name=name: decode.get_state(name) == "WAITING_FOR_REMOTE_KVS")
-        _require(decode.connectors[0]._scheduler._unfinished[name].num_cached, (0, 64, 0)[number], "the cached tokens")
+        _require(
+            decode.connectors[0]._scheduler.side._records.unfinished[name].num_cached, (0, 64, 0)[number], "the cached tokens"
+        )
         await response.done
 
 
@@ -421,7 +426,8 @@ async def prompt_is_cached_if_its_first_token_is_the_last(world, send, prefill, 
 async def weights_change_while_the_first_token_travels(world, send, prefill, decode):
     def reload():
         world.sidecars["p"].process.go_on()
-        world.loop.run_until(lambda: not decode.connectors[1]._worker.agent._loads.is_pending)  # The update would fail the load.
+        loads = decode.connectors[1]._worker.side.agent._loads
+        world.loop.run_until(lambda: not loads.is_pending)  # The update would fail the load.
         decode.note_new_weights()
         decode.core.collective_rpc("reload_weights", kwargs={"weights_iterator": [("weight", torch.tensor([2]))]})
 
@@ -447,3 +453,40 @@ async def moves_beyond_the_room_are_refused(world, send, decode):
     batch_size = decode.scheduler.max_num_running_reqs
     _require(await move("large", 4, num_free // 3), [6, 6, "room", "room"], "the outcome in a small cache")
     _require(await move("small", batch_size + 1, 1), [6] * batch_size + ["room"], "the outcome in a full batch")
+
+
+@_scenario(_ENGINE, _DECODE, features="core")
+async def core_hands_off_and_stores(world, send, prefill, decode):
+    prompt = _PROMPT[:40]
+    await _store(world, send, prefill, Job(prompt, 1))
+    first = await send(prefill, "p", Job(prompt, 1), dict(_PREFILL)).done
+    second = await send(decode, "d", Job(prompt, 3), first.params).done
+    _require(prefill.first_starts["p"], 32, "the hit in the store")
+    _require(decode.first_starts["d"] >= 39, True, "whether the prompt was handed off")
+    _require(len(second.tokens), 3, "the number of tokens")
+
+
+@_scenario(_ENGINE)
+async def request_after_a_failed_update_is_refused(world, send, engine):
+    def break_off():
+        yield "weight", torch.tensor([7])
+        raise RuntimeError("the trainer has died")
+
+    await engine.call(engine.core.collective_rpc, "reload_weights", None, (break_off(),))
+    refusal = world.loop.create_future()
+    engine.submit(Request("refused", _PROMPT[:40], SamplingParams(), None), refusal.set_result)
+    _require((await refusal).error.retryable, True, "whether the client may retry")
+    _require(engine.num_steps, 0, "the number of steps on broken weights")
+    await engine.call(engine.core.collective_rpc, "reload_weights", None, ([("weight", torch.tensor([1]))],))
+    _require(len((await send(engine, "served", Job(_PROMPT[:40], 2)).done).tokens), 2, "the tokens after the repair")
+
+
+@_scenario(_ENGINE)
+async def rank_with_other_features_is_refused(world, send, engine):
+    handshake = RankHandshake({0: SidecarStatus("p:1", has_store=False, features_left_out=frozenset({"audits"}))})
+    try:
+        engine.connectors[0].set_xfer_handshake_metadata({0: handshake})
+    except ConfigError as error:
+        _require("audits" in str(error), True, "whether the error names the feature")
+    else:
+        Violation("a rank without audits is accepted")

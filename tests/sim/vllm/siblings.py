@@ -84,6 +84,7 @@ class OtherStore(_Sibling):
 class NixlStandIn(_Sibling):
     """Hands off with the scheduler side of vLLM's NixlConnector, which shortens some prompts."""
 
+    _cache_hit_source = NixlConnector._cache_hit_source
     supports_divergent_local_hybrid_hits = True
 
     def __init__(self, config, role, kv_cache_config):

@@ -119,6 +119,8 @@ async def run_turn(world, clients, operator, random):
         how = random.choices(DISTURBANCES, (1, 2, 1, 3, 3, 1, 1))[0]  # The prefill often ends before it can be preempted.
         if source.endswith("step") and random.random() < 0.5:  # Only a load that succeeds shows a block that was read too soon.
             how = "nothing"
+        if how in ("sleep", "weight update") and not world.plan.has("weight_updates"):
+            how = "nothing"
         if how == "weight update":
             await operator.update_weights(random)
         world.early_sends[how] += await pair.disturb(turn, how)

@@ -13,8 +13,8 @@ from vllm.v1.executor import abstract
 from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.worker.gpu import kv_connector
 
-from kvferry.workers.vllm import connector
 from kvferry.workers.vllm.cache import rank
+from kvferry.workers.vllm.roles import worker as worker_role
 from tests.sim.control_net import TICK
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import INITIAL_WEIGHTS
@@ -86,7 +86,7 @@ class WorkerBase:
             return [stages[stage] for stage in range(count)]
 
         self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, cache_config)
-        connector.get_process_groups = lambda: groups
+        worker_role.get_process_groups = lambda: groups
         rank.gather_stages = gather
         kv_connector.get_kv_transfer_group = lambda: self.connector
         if hasattr(kv_connector, "create_kv_checksum_worker"):

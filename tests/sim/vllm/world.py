@@ -24,6 +24,7 @@ from tests.sim.vllm.threads import Loop
 from tests.sim.vllm.turns import run_turn
 
 _MAX_SECONDS = 300.0
+_OWN_MODULES = ("kvferry.workers.vllm", "kvferry.workers.features", "kvferry._released.vllm")
 
 
 class World:
@@ -236,10 +237,12 @@ def _find_names(root, names):
     seen = set()
     while pending:
         value, path = pending.popleft()
-        if isinstance(value, dict | set | list):
+        if path.endswith("_features._hooks"):
+            pending += [(each, type(each).__name__) for each in value]
+        elif isinstance(value, dict | set | list):
             if any(isinstance(each, str) and each in names for each in value):
                 return path
-        elif type(value).__module__.startswith(("kvferry.workers.vllm", "kvferry._released.vllm")) and id(value) not in seen:
+        elif type(value).__module__.startswith(_OWN_MODULES) and id(value) not in seen:
             seen.add(id(value))
             pending += [(member, f"{path}.{name}") for name, member in getattr(value, "__dict__", {}).items()]
     return None

@@ -56,7 +56,7 @@ class Sources:
 
     def _note_annotations(self, tree):
         for node in ast.walk(tree):
-            if isinstance(node, _FUNCTIONS) and self.is_untyped(node.returns):
+            if isinstance(node, _FUNCTIONS) and self.is_untyped(node.returns) and node.name not in _PYTHON_NAMES:
                 is_property = any("property" in _name(each) for each in node.decorator_list)
                 (self.fields if is_property else self.functions).add(node.name)
             elif isinstance(node, ast.ClassDef):

@@ -96,6 +96,12 @@ def test_optional_names_and_those_of_later_releases_may_be_absent():
     assert start(build_adapter(probes, needs=probes)) == (["core", FAILOVER, MOVES, AUDITS], [])
 
 
+def test_hooks_of_a_guard_stand_in_for_those_of_its_feature():
+    adapter = build_adapter(guard=lambda *_: SimpleNamespace(on_step=lambda: "stand-in"))
+    assert start(adapter, "-failover")[0] == ["core", "stand-in", AUDITS]
+    assert FeatureSet(adapter, "-failover").left_out == {FAILOVER, MOVES}
+
+
 def test_engine_that_lacks_a_name_of_the_core_is_refused():
     with pytest.raises(ConfigError, match=LOST.name):
         start(build_adapter((LOST,)))

@@ -8,8 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from kvferry.common.protocol.features import FeatureOff, OptionalFeature
-from kvferry.workers.engine_check import Need
-from kvferry.workers.features import check_needs, journal, report_off, report_on
+from kvferry.workers.features import journal, report_off, report_on
 from kvferry.workers.features.journal import find_journal, open_journal
 
 STORE = OptionalFeature.STORE
@@ -77,9 +76,6 @@ def test_disabled_feature_is_logged_once_and_without_credentials(caplog):
     assert "hunter2" not in str(list_off())
 
 
-def test_feature_is_reported_as_off_only_if_the_engine_lacks_an_api_that_it_needs():
-    assert check_needs(STORE, [Need("json:loads", "")])
+def test_withdrawing_a_report_opens_no_journal():
     report_on(STORE)
     assert find_journal() is None
-    assert not check_needs(STORE, [Need("json:loads", ""), Need("json:parse", "")])
-    assert list_off() == [FeatureOff("store", "this release of the engine lacks json:parse")]

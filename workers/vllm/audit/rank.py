@@ -17,7 +17,7 @@ from kvferry.workers.vllm.audit.layers import Layer, SpanPages, describe_layers
 from kvferry.workers.vllm.audit.messages import Purpose, RankSketch, SketchTask, Span
 from kvferry.workers.vllm.compat.caches import is_rearranged, read_cache_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.identity.watcher import WeightWatcher
+from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["RankSketcher"]
@@ -50,7 +50,7 @@ class RankSketcher:
         config: KVCacheConfig,
         caches: Mapping[str, torch.Tensor],
         topology: Topology,
-        weights: WeightWatcher,
+        weights: RankWeights,
     ) -> None:
         self.tasks: dict[int, _Running] = {}
         self._engine = engine

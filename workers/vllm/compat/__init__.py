@@ -1,6 +1,6 @@
 """Everything that the connector imports from vLLM, and all that differs between vLLM's releases.
 
-- ``check`` lists what the connector uses, and looks it up at start-up. Read it first.
+- ``check`` looks up at start-up what the core uses. The names are declared in ``../features``.
 - ``api`` imports the connector API. The other modules can be imported without vLLM.
 - ``caches`` reads KV cache groups, which are spec classes up to 0.34 and manager configurations from 0.35 on. It also chooses
   between a block-major and a layer-major cache.

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.protocol.cache_changes import PATH
@@ -19,8 +19,11 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import add_feed_route, pull_updates
-from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
+
+if TYPE_CHECKING:
+    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
 
 __all__ = ["add_route", "follow_pool", "has_feed"]
 
@@ -39,19 +42,16 @@ def has_feed(engine: VllmConfig) -> bool:
     return any("sidecar" in each for each in (settings, *children))
 
 
+def start_feed(context: SchedulerContext) -> None:
+    follow_pool(context.block_pool, context.setup.groups.windows, is_polled=has_feed(context.setup.vllm_config))
+
+
 def follow_pool(pool: BlockPool, windows: Sequence[int | None], *, is_polled: bool = True) -> None:
     """Enable the block pool's KV events, and let API servers read them from the engine core that is being created.
 
     vLLM's own publisher still gets the events only if the operator has enabled them.
     """
-    if (core := find_on_stack("EngineCore")) is None:
-        report_off(OptionalFeature.CACHE_FEED, "the scheduler was not created by an EngineCore")
-        return
-    if not (hasattr(pool, "enable_kv_cache_events") and hasattr(pool, "take_events")):
-        report_off(OptionalFeature.CACHE_FEED, "this release of vLLM lacks BlockPool.take_events or enable_kv_cache_events")
-        setattr(core, _POLL_METHOD, lambda _: None)
-        setattr(core, _FEED_METHOD, lambda _: None)
-        return
+    core = require_on_stack("EngineCore")
     follower = _PoolFollower(pool, windows, is_polled=is_polled)
     setattr(core, _POLL_METHOD, follower.read_changes)
     setattr(core, _FEED_METHOD, follower.request_update)

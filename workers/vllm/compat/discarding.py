@@ -5,17 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import DISCARDS_OUTPUT
-from kvferry.workers.engine_check import Need, intercept
-from kvferry.workers.features import check_needs
+from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.compat.resume import find_api_request
-
-_NAMES = (
-    "vllm.v1.engine.async_llm:AsyncLLM.generate(prompt, sampling_params)",
-    "vllm.sampling_params:SamplingParams.detokenize",
-    "vllm.sampling_params:SamplingParams.stop",
-)
 
 
 def skip_discarded_output(client: Any) -> None:
@@ -23,8 +15,7 @@ def skip_discarded_output(client: Any) -> None:
 
     kvferry's router flags such requests. Unflagged requests are unaffected, because other routers may need the text.
     """
-    if check_needs(OptionalFeature.BARE_PREFILLS, (Need(name, "to skip a prefill's output") for name in _NAMES)):
-        intercept(client, "generate", _generate)
+    intercept(client, "generate", _generate)
 
 
 def _generate(original: Callable[..., Any], /, prompt: Any, sampling_params: Any, *args: Any, **options: Any) -> Any:

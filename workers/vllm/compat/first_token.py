@@ -9,26 +9,9 @@ from typing import Any
 
 import msgspec
 
-from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.engine_check import Need, intercept
-from kvferry.workers.features import report_off
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
-
-_SCHEDULER_NAMES = (
-    "vllm.v1.core.sched.interface:SchedulerInterface.update_from_output",
-    "vllm.v1.core.sched.interface:SchedulerInterface.finish_requests",
-    "vllm.v1.core.sched.output:NewRequestData.prefill_token_ids",
-    "vllm.v1.core.sched.utils:check_stop(request, max_model_len)",
-    "vllm.v1.core.kv_cache_manager:KVCacheManager.cache_blocks(request, num_computed_tokens)",
-    "vllm.v1.engine:EngineCoreEventType.SCHEDULED",
-    "vllm.v1.structured_output:StructuredOutputManager.accept_tokens(request, new_token_ids)",
-    "vllm.v1.structured_output.request:StructuredOutputRequest.reasoning_ended",
-    "vllm.v1.structured_output.request:StructuredOutputRequest.reasoning_parser_kwargs",
-    *(f"vllm.v1.engine:EngineCoreOutput.{name}" for name in ("prefill_stats", "events", "trace_headers", "stop_reason")),
-    *(f"vllm.v1.request:Request.{name}" for name in ("append_output_token_ids", "take_prefill_stats", "get_finished_reason")),
-    *(f"vllm.v1.request:Request.{name}" for name in ("events", "record_event", "take_events", "resumable")),
-)
-SCHEDULER_NEEDS = [Need(name, "to use a prefill instance's first token") for name in _SCHEDULER_NAMES]
 
 OnSampled = Callable[[Mapping[str, int]], None]
 
@@ -133,16 +116,11 @@ def has_legacy_runner(engine: VllmConfig) -> bool:
     return not getattr(engine, "use_v2_model_runner", True)
 
 
-def check_runner(engine: VllmConfig, runner: Any) -> bool:
-    """Return whether vLLM's model runner can be patched so that decode reuses the first token that prefill sampled.
-
-    If it cannot, report that this feature is off.
-    """
+def check_runner(engine: VllmConfig, runner: Any) -> None:
+    """Raise FeatureUnavailableError unless the model runner, whose class depends on the platform, can be patched."""
     has_batch = hasattr(getattr(runner, "input_batch", None), "add_request")
-    fits = hasattr(runner, "sample_tokens") and (has_batch or not has_legacy_runner(engine))
-    if not fits:
-        report_off(OptionalFeature.FIRST_TOKEN, "the model runner lacks sample_tokens or input_batch.add_request")
-    return fits
+    if not hasattr(runner, "sample_tokens") or (has_legacy_runner(engine) and not has_batch):
+        raise FeatureUnavailableError("the model runner lacks sample_tokens or input_batch.add_request")
 
 
 def watch_sampling(runner: Any, take_callback: Callable[[], OnSampled | None]) -> None:

@@ -6,19 +6,9 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.engine_check import Need
-from kvferry.workers.features import check_needs
 from kvferry.workers.liveness import LivenessMiddleware
 from kvferry.workers.resume.asgi import App
 from kvferry.workers.resume.servers import ServerGroup
-
-_NAMES = (
-    "vllm.envs:VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
-    "vllm.v1.engine.core:EngineCore.is_scheduler_paused",
-    "vllm.v1.engine.core_client:AsyncMPClient._call_utility_async(engine)",
-    "vllm.v1.engine.core_client:MPClient.core_engines",
-)
 
 
 def add_liveness(app: App, client: Any, servers: ServerGroup) -> App:
@@ -26,8 +16,6 @@ def add_liveness(app: App, client: Any, servers: ServerGroup) -> App:
 
     The timeout is vLLM's own limit for a step, which vLLM applies only to worker processes.
     """
-    if not check_needs(OptionalFeature.LIVENESS, [Need(name, "to notice a hung engine") for name in _NAMES]):
-        return app
     from vllm import envs
 
     ping = partial(call_cores, client.engine_core, "is_scheduler_paused")

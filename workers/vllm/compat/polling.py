@@ -31,13 +31,13 @@ class StepReaders:
         # vLLM's message queues that this process reads, each with the seconds for which vLLM would busy-poll it, so that this
         # setting can be restored.
         self._queues: list[tuple[Any, float]] | None = None
-        self._is_blocking = False
+        self.is_blocking = False
 
     def set_blocking(self, is_blocking: bool) -> None:
         """Make the readers wait for a notification, or restore vLLM's spinning."""
-        if is_blocking == self._is_blocking:
+        if is_blocking == self.is_blocking:
             return
-        self._is_blocking = is_blocking
+        self.is_blocking = is_blocking
         if self._queues is None:
             self._queues = [(queue, queue._spin_condition.busy_loop_s) for queue in _find_queues()]
         for queue, spin_seconds in self._queues:

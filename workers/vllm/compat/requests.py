@@ -87,6 +87,7 @@ def disable_cascade_attention(step: Step) -> None:
     vLLM derives the batch's common prefix from the blocks' reference counts. The connector's extra references on blocks would
     make that prefix wrong.
     """
+    # The start-up check requires this field of every release that has cascade attention.
     if hasattr(step, "num_common_prefix_blocks"):
         step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
 

@@ -8,10 +8,12 @@ from collections.abc import Callable, Sequence
 from traceback import walk_stack
 from typing import Any
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import MIN_LOGPROB, REFUSAL_KEY, Logprobs, Output
-from kvferry.workers.engine_check import Need, find_missing
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.vllm.compat.requests import rehash_blocks
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
+from kvferry.workers.vllm.features import ADAPTER, Place
 
 __all__ = [
     "abort_all",
@@ -33,45 +35,14 @@ __all__ = [
 
 MESSAGES_LOGGERS = ("vllm.entrypoints.anthropic.serving", "vllm.entrypoints.anthropic.api_router")
 
-_PROCESSOR = "vllm.v1.engine.output_processor:"
-_CORE_NEEDS = (
-    "vllm.v1.core.sched.output:NewRequestData.prefill_token_ids",
-    "vllm.v1.request:Request.append_output_token_ids",
-    "vllm.v1.request:Request.prefill_stats",
-    "vllm.v1.core.sched.interface:SchedulerInterface.update_from_output",
-    "vllm.v1.core.sched.interface:SchedulerInterface.finish_requests",
-    "vllm.v1.engine:EngineCoreOutput.kv_transfer_params",
-    "vllm.v1.request:RequestStatus.WAITING_FOR_STRUCTURED_OUTPUT_GRAMMAR",
-    "vllm.v1.structured_output:StructuredOutputManager.accept_tokens(request, new_token_ids)",
-)
-_SERVER_NEEDS = (
-    "vllm.v1.engine.async_llm:AsyncLLM.generate(prompt, sampling_params, request_id)",
-    "vllm.v1.engine.core_client:AsyncMPClient.add_request_async(request)",
-    "vllm.exceptions:VLLMClientError",
-    "vllm.exceptions:GenerationError",
-    "vllm.v1.engine:EngineCoreRequest.abort_immediately",
-    "vllm.sampling_params:SamplingParams._eos_token_id",
-    "vllm.sampling_params:SamplingParams._all_stop_token_ids",
-    f"{_PROCESSOR}OutputProcessor.abort_requests(request_ids, internal)",
-    "vllm.v1.engine.parallel_sampling:ParentRequest.output_aggregator",
-    "vllm.outputs:STREAM_FINISHED",
-    "vllm.outputs:RequestOutput.num_cache_creation_tokens",
-    *(f"{_PROCESSOR}OutputProcessor.{name}" for name in ("process_outputs", "request_states", "tracing_enabled")),
-    *(
-        f"{_PROCESSOR}RequestState.{name}"
-        for name in ("queue", "request_index", "external_req_id", "is_prefilling", "detokenizer", "logprobs_processor")
-    ),
-    *(f"{_PROCESSOR}RequestState.{name}" for name in ("parent_req", "stream_interval", "sent_tokens_offset")),
-)
-
 
 def can_restore_outputs(engine: VllmConfig) -> bool:
-    return _find_core_obstacle(engine) is None
+    return _find_obstacle(engine, Place.SCHEDULER) is None
 
 
 def find_server_obstacle(engine: VllmConfig) -> str | None:
     """Return why this vLLM cannot resume streams, or None if it can."""
-    return _find_core_obstacle(engine) or _name_missing(_SERVER_NEEDS)
+    return _find_obstacle(engine, Place.API_SERVER)
 
 
 def list_connectors(engine: VllmConfig) -> list[type]:
@@ -291,8 +262,9 @@ def _build_logprobs(position: Logprobs) -> dict[int, Any] | None:
     return None if position is None else {token: Logprob(*rest) for token, *rest in position}
 
 
-def _find_core_obstacle(engine: VllmConfig) -> str | None:
-    return find_setting_obstacle(engine) or _name_missing(_CORE_NEEDS)
+def _find_obstacle(engine: VllmConfig, place: Place) -> str | None:
+    off = FeatureSet(ADAPTER).find_obstacle(OptionalFeature.FAILOVER, place)
+    return off.reason if off else find_setting_obstacle(engine)
 
 
 def find_setting_obstacle(engine: VllmConfig) -> str | None:
@@ -306,8 +278,3 @@ def find_setting_obstacle(engine: VllmConfig) -> str | None:
     if any(getattr(each, name, False) for each in holders for name in ("enable_return_routed_experts", "return_sampling_mask")):
         return "a trail has no routed experts or sampling masks"
     return None
-
-
-def _name_missing(names: Sequence[str]) -> str | None:
-    missing = find_missing(Need(name, "to resume streams") for name in names)
-    return f"this vLLM lacks {missing[0].name}" if missing else None

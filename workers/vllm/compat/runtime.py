@@ -12,14 +12,12 @@ import os
 import pkgutil
 import sys
 from collections.abc import Callable
-from math import inf
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
-from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.features import report_off
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat.siblings import find_handoff_child
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
@@ -102,6 +100,13 @@ def find_on_stack(class_name: str) -> Any:
     return next((caller for caller in callers if any(base.__name__ == class_name for base in type(caller).__mro__)), None)
 
 
+def require_on_stack(class_name: str) -> Any:
+    """Return the result of :func:`find_on_stack`. If there is none, raise the error that turns the starting feature off."""
+    if (caller := find_on_stack(class_name)) is None:
+        raise FeatureUnavailableError(f"the connector was not created by vLLM's {class_name}")
+    return caller
+
+
 def find_caller(kind: type | str) -> Any:
     """Return the innermost ``self`` on the call stack that is of the class ``kind``, given as a type or a name.
 
@@ -137,10 +142,7 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
     vLLM reserves the blocks that requests with loaded KV need to start running, but miscounts the blocks that have left a sliding
     window. If such waiting requests filled the cache, the engine would deadlock, because only running requests can be preempted.
     """
-    if hasattr(scheduler := find_on_stack("Scheduler"), "_inflight_prefill_reserved_blocks"):
-        intercept(scheduler, "_inflight_prefill_reserved_blocks", lambda original: original() + count_blocks())
-    elif scheduler is not None:
-        report_off(OptionalFeature.LOAD_RESERVE, "this release of vLLM lacks Scheduler._inflight_prefill_reserved_blocks")
+    intercept(require_on_stack("Scheduler"), "_inflight_prefill_reserved_blocks", lambda original: original() + count_blocks())
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
@@ -151,10 +153,10 @@ def watch_fenced_steps() -> Callable[[], bool]:
 
     Call this while vLLM creates its scheduler.
     """
-    scheduler = find_on_stack("Scheduler")
-    if not getattr(scheduler, "defer_block_free", False) or getattr(scheduler, "defer_async_loads", False):
+    scheduler = require_on_stack("Scheduler")
+    if not scheduler.defer_block_free or getattr(scheduler, "defer_async_loads", False):
         return lambda: False
-    return lambda: bool(getattr(scheduler, "sched_step_seq", 0) > getattr(scheduler, "processed_step_seq", inf))
+    return lambda: bool(scheduler.sched_step_seq > scheduler.processed_step_seq)
 
 
 def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **handlers: Handler) -> None:
@@ -204,10 +206,7 @@ def fail_calls_on_exit(client: Any) -> None:
         finally:
             task.cancel()
 
-    if hasattr(client, "_call_utility_async") and hasattr(client, "ensure_alive"):
-        intercept(client, "_call_utility_async", call)
-    else:
-        report_off(OptionalFeature.CLEAN_EXIT, "this release of vLLM lacks AsyncMPClient._call_utility_async or ensure_alive")
+    intercept(client, "_call_utility_async", call)
 
 
 def can_repeat_step(engine: VllmConfig) -> bool:
@@ -234,8 +233,7 @@ def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
     Resuming after a pause or sleep counts, because a trainer may have written the weights through shared memory. Loading a LoRA
     adapter counts too, because it may replace one with the same name and path whose KV is still in the prefix cache.
     """
-    if not hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
-        return
+    core = require_on_stack("EngineCore")
     methods = {*_WEIGHT_RPCS, *_list_unobserved(core.vllm_config)}
 
     def call(original: Handler, /, method: object, *args: Any, **kwargs: Any) -> Any:
@@ -248,9 +246,8 @@ def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
         return original(*args, **kwargs)
 
     intercept(core, "collective_rpc", call)
-    for name in ("resume_scheduler", "add_lora"):
-        if hasattr(core, name):
-            intercept(core, name, notify)
+    intercept(core, "resume_scheduler", notify)
+    intercept(core, "add_lora", notify)
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:

@@ -8,24 +8,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from kvferry.workers.engine_check import Need
 from kvferry.workers.vllm.compat.types import Request
-
-_SCHEDULER = "vllm.v1.core.sched.scheduler:Scheduler."
-_MANAGER = "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager."
-_QUEUE_NAMES = (
-    *(_SCHEDULER + name for name in ("running", "waiting", "max_num_running_reqs")),
-    f"{_SCHEDULER}_preempt_request(request, timestamp, drop_stale_output)",
-    *(_MANAGER + name for name in ("req_to_blocks", "num_cached_block", "kv_cache_group_id")),
-    "vllm.v1.core.block_pool:BlockPool.cache_full_blocks(num_cached_blocks, num_full_blocks, block_size, block_mask)",
-    "vllm.v1.request:Request.num_in_flight_tokens",
-)
-QUEUE_NEEDS = [Need(name, "to hand off the KV of a request that is still running") for name in _QUEUE_NAMES]
-_ROOM_NAMES = (
-    *(_SCHEDULER + name for name in ("max_num_running_reqs", "_request_remaining_blocks(request)")),
-    "vllm.v1.core.block_pool:BlockPool.get_num_free_blocks",
-)
-ROOM_NEEDS = [Need(name, "to refuse a move for which there is no room") for name in _ROOM_NAMES]
 
 
 def is_queued(request: Request) -> bool:

@@ -13,6 +13,8 @@ import os
 import re
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 from kvferry.workers.hub import repository_of
@@ -38,9 +40,38 @@ def publish_api_server(argv: Sequence[str]) -> None:
     from vllm.utils.network_utils import get_ip
 
     os.environ[_SERVER_VARIABLE] = json.dumps({"flags": vars(flags), "hostname": socket.gethostname(), "ip": get_ip()})
+    copy_to_ray_actors(_SERVER_VARIABLE)
+
+
+def copy_to_ray_actors(variable: str) -> None:
     copied = os.environ.get(_COPIED_VARIABLES, "")
-    if _SERVER_VARIABLE not in copied:
-        os.environ[_COPIED_VARIABLES] = f"{copied},{_SERVER_VARIABLE}".lstrip(",")
+    if variable not in copied.split(","):
+        os.environ[_COPIED_VARIABLES] = f"{copied},{variable}".lstrip(",")
+
+
+def names_kvferry(argv: Sequence[str]) -> bool:
+    """Return whether a command line, or the file of its ``--config``, names kvferry's connector."""
+    words = [part for word in argv[1:] for part in word.split("=", 1)]
+    for flag, value in pairwise(list(words)):
+        if flag == "--config" and Path(value).is_file():
+            with suppress(OSError):  # vLLM reports a file that it cannot read.
+                words.append(Path(value).read_text(errors="replace"))
+    return any("KvferryConnector" in word for word in words)
+
+
+def is_serve_command(argv: Sequence[str]) -> bool:
+    return "serve" in argv[1:2] or bool(argv and _SERVER_MODULE.search(argv[0]))
+
+
+def is_run_by_server(argv: Sequence[str]) -> bool:
+    """Return whether only vLLM's own HTTP server can call this process's engine."""
+    return _SERVER_VARIABLE in os.environ or (is_serve_command(argv) and "--grpc" not in argv)
+
+
+def has_development_routes() -> bool:
+    from vllm import envs
+
+    return bool(envs.VLLM_SERVER_DEV_MODE)
 
 
 def find_published_api_server(dp_index: int = 0) -> ApiServer | None:
@@ -56,7 +87,7 @@ def find_published_api_server(dp_index: int = 0) -> ApiServer | None:
 
 def _parse_flags(argv: Sequence[str]) -> argparse.Namespace | None:
     """Return the flags that determine the API server's address, or None if the command serves no HTTP over TCP."""
-    if "serve" not in argv[1:2] and not (argv and _SERVER_MODULE.search(argv[0])):
+    if not is_serve_command(argv):
         return None
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for flag in ("--host", "--uds", "--ssl-certfile", "--config"):

@@ -11,18 +11,17 @@ import inspect
 import multiprocessing
 import os
 import signal
-import sys
 from collections.abc import Callable
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need, find_missing, intercept
-from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.features import report_off
 from kvferry.workers.shutdown_gate import ShutdownGate, create_gate, find_gate
-from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.runtime import find_on_stack, require_on_stack
+from kvferry.workers.vllm.compat.siblings import uses_kvferry
 
 _FEATURE = OptionalFeature.MOVES_AT_SHUTDOWN
-_COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", "to delay a shutdown")
 _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
 # The name of the method that kvferry adds to vLLM's engine core, which a stopping API server calls to learn whether KV hand-offs
 # are still pending.
@@ -35,23 +34,23 @@ _CORE_SECONDS = 10.0
 _coordinator_mains: list[Callable[..., None]] = []
 
 
-def guard_launchers() -> None:
+def guard_launchers(_: None = None) -> None:
     """Patch the launchers of ``vllm serve``, so that all its processes defer SIGTERM while routers need the instance.
 
     The processes wait on a shared object, the shutdown gate, which a patched launcher creates before it starts its children.
     """
-    single = sys.modules.get("vllm.entrypoints.launchers.api_server.entry")
-    if hasattr(single, "setup_server"):
-        intercept(single, "setup_server", _set_up_single_server)
-    parent = sys.modules.get("vllm.entrypoints.cli.serve")
-    if hasattr(parent, "setup_server"):
-        intercept(parent, "setup_server", _set_up_parent)
-    supervisor = getattr(sys.modules.get("vllm.entrypoints.launchers.dp_supervisor"), "DPSupervisor", None)
-    if hasattr(supervisor, "_start_children"):
-        intercept(supervisor, "_start_children", _start_supervised_servers)
-    # A worker process that was spawned, not forked, lacks its parent's patches. Reapply the one that keeps SIGTERM from ending
-    # vLLM's expert load balancer (EPLB) process during a drain.
-    if multiprocessing.parent_process() is not None and find_gate() is not None:
+    from vllm.entrypoints.cli import serve
+    from vllm.entrypoints.launchers.api_server import entry
+    from vllm.entrypoints.launchers.dp_supervisor import DPSupervisor
+
+    intercept(entry, "setup_server", _set_up_single_server)
+    intercept(serve, "setup_server", _set_up_parent)
+    intercept(DPSupervisor, "_start_children", _start_supervised_servers)
+
+
+def guard_spawned_process() -> None:
+    """Reapply the patch of the expert load balancer (EPLB) in a process that was spawned, and so lacks its parent's patches."""
+    if find_gate() is not None:
         _guard_planner()
 
 
@@ -70,11 +69,12 @@ def guard_api_server(num_servers: int) -> ShutdownGate:
     return gate
 
 
-def guard_engine_core() -> None:
+def guard_engine_core(_: object = None) -> None:
     """Make the vLLM engine core that is being created defer SIGTERM until routers no longer need this instance.
 
     This does nothing unless the engine core has its own process.
     """
+    require_on_stack("EngineCore")
     core = find_on_stack("EngineCoreProc")
     if core is None:
         return
@@ -88,13 +88,10 @@ def guard_engine_core() -> None:
         original()
 
     setattr(core, _HAS_HANDOFFS, has_kept_requests)
-    if hasattr(core, "run_busy_loop"):
-        intercept(core, "run_busy_loop", run)
-    else:
-        report_off(_FEATURE, "this vLLM lacks EngineCoreProc.run_busy_loop")
+    intercept(core, "run_busy_loop", run)
 
 
-def guard_worker() -> None:
+def guard_worker(_: object = None) -> None:
     """Make the vLLM worker that is being created defer SIGTERM until routers no longer need the instance.
 
     This does nothing unless the worker has its own process.
@@ -137,7 +134,7 @@ def _guard_child() -> None:
 
 
 def _set_up_single_server(original: Callable[..., Any], /, args: Any, *rest: Any, **options: Any) -> Any:
-    if args.kv_transfer_config is not None:
+    if uses_kvferry(args.kv_transfer_config):
         _ensure_gate()
         _guard_coordinator()
         _guard_planner()
@@ -146,7 +143,7 @@ def _set_up_single_server(original: Callable[..., Any], /, args: Any, *rest: Any
 
 def _set_up_parent(original: Callable[..., Any], /, args: Any, *rest: Any, **options: Any) -> Any:
     """Delay SIGTERM in the parent of several API servers, which has just installed its signal handlers."""
-    if args.kv_transfer_config is not None:
+    if uses_kvferry(args.kv_transfer_config):
         gate = create_gate()
         gate.guard_process()
         gate.watch()
@@ -157,7 +154,7 @@ def _set_up_parent(original: Callable[..., Any], /, args: Any, *rest: Any, **opt
 
 def _start_supervised_servers(original: Callable[..., None], /, supervisor: Any) -> None:
     """Delay SIGTERM in the parent of the servers of ``--data-parallel-multi-port-external-lb``."""
-    if supervisor.args.kv_transfer_config is not None:
+    if uses_kvferry(supervisor.args.kv_transfer_config):
         gate = create_gate()
         gate.guard_loop()
         gate.watch()
@@ -166,11 +163,10 @@ def _start_supervised_servers(original: Callable[..., None], /, supervisor: Any)
 
 def _guard_coordinator() -> None:
     """Delay SIGTERM in the data-parallel coordinator by wrapping its main function, as its process loads no plug-ins."""
-    if check_needs(_FEATURE, [_COORDINATOR]):
-        from vllm.v1.engine.coordinator import DPCoordinatorProc
+    from vllm.v1.engine.coordinator import DPCoordinatorProc
 
-        _coordinator_mains.append(DPCoordinatorProc.run_coordinator)
-        DPCoordinatorProc.run_coordinator = staticmethod(_run_coordinator)
+    _coordinator_mains.append(DPCoordinatorProc.run_coordinator)
+    DPCoordinatorProc.run_coordinator = staticmethod(_run_coordinator)
 
 
 def _run_coordinator(*args: Any, **kwargs: Any) -> None:
@@ -188,7 +184,7 @@ def _guard_planner() -> None:
 
     The process still exits when its worker closes their pipe.
     """
-    if find_missing([_PLANNER]):
+    if find_missing([_PLANNER]):  # An early release has no such process. The start-up check requires it of the others.
         return
     from vllm.distributed.eplb.policy_process import EplbPolicyProcess
 

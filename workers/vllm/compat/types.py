@@ -1,4 +1,4 @@
-"""Names for vLLM's objects in annotations. ``check.py`` lists the attributes that the connector uses."""
+"""Names for vLLM's objects in annotations. ``features`` declares the attributes that the connector uses."""
 
 from typing import Any, TypeAlias
 

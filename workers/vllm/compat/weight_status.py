@@ -2,27 +2,63 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.asgi import App
 from kvferry.workers.vllm.compat.liveness import call_cores
-from kvferry.workers.vllm.compat.runtime import find_on_stack
-from kvferry.workers.vllm.identity.status import CoreStatus, WeightStatusMiddleware
-from kvferry.workers.vllm.identity.weights import EngineWeights
+from kvferry.workers.vllm.compat.runtime import find_on_stack, require_on_stack
+from kvferry.workers.vllm.compat.types import Request
+from kvferry.workers.vllm.identity.status import CoreStatus, RankStatus, WeightStatusMiddleware
+from kvferry.workers.vllm.identity.weights import EngineWeights, unknown
+
+log = logging.getLogger(__name__)
 
 # The name of the RPC method that kvferry adds to vLLM's engine core and workers, to query which weights are loaded.
 _METHOD = "kvferry_get_weight_status"
 
 
 def serve_weight_status(weights: EngineWeights, *, accepts_any_version: bool) -> None:
-    """Let API servers read the weight status of the engine core that is being created."""
-    core = find_on_stack("EngineCore")
-    if hasattr(core, "collective_rpc"):
-        status = CoreStatus(weights, partial(core.collective_rpc, _METHOD), accepts_any_version=accepts_any_version)
-        intercept(core, "collective_rpc", status.run_rpc)
-        setattr(core, _METHOD, status.read)
+    """Let API servers read the weight status of the engine core that is being created, and guard it after a failed update."""
+    core = require_on_stack("EngineCore")
+    # Call the class's method, because the patches of the object would take this call for a possible update.
+    read_ranks = partial(type(core).collective_rpc, core, _read_rank)
+    status = CoreStatus(weights, read_ranks, accepts_any_version=accepts_any_version)
+    intercept(core, "collective_rpc", status.run_rpc)
+    setattr(core, _METHOD, status.read)
+    # A core without its own process has raised the update's error to the same program that sends its requests.
+    if find_on_stack("EngineCoreProc") is not None:
+        intercept(core, "add_request", partial(_admit_request, core, status))
+
+
+def _read_rank(worker: Any) -> RankStatus:
+    """Run in each rank. It must not raise, because vLLM could then mistake the other ranks' responses for later ones."""
+    read = getattr(worker, _METHOD, None)
+    status: RankStatus = read() if read else RankStatus(unknown("a rank does not follow its weights"), "")
+    return status
+
+
+def _admit_request(
+    core: Any, status: CoreStatus, add: Callable[..., None], /, request: Request, *args: Any, **kwargs: Any
+) -> None:
+    """Fail a new request whose step would crash the engine. A paused engine queues it, as the update may yet be repeated."""
+    failure = status.find_failure()
+    if not failure or core.is_scheduler_paused():
+        add(request, *args, **kwargs)
+        return
+    from vllm.v1.engine import FinishReason
+
+    log.warning("refusing a request, because %s", failure)
+    details = {}
+    if "error" in inspect.signature(core._send_finish_outputs_to_client).parameters:
+        from vllm.outputs import RequestError
+
+        details["error"] = RequestError("weight_update_failed", f"a weight update failed: {failure}", retryable=True)
+    core._send_finish_outputs_to_client([request.request_id], request.client_index, FinishReason.ERROR, **details)
 
 
 def add_weight_status(app: App, client: Any) -> App:

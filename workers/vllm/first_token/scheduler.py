@@ -7,22 +7,24 @@ succeeds only between instances with the same weights, adapter and prompt, so th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.features import check_needs, report_off
-from kvferry.workers.vllm.cache.groups import Groups
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat import first_token as compat
-from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
 from kvferry.workers.vllm.first_token.messages import Sampled, StepTokens, TokenOutcome
 from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
-from kvferry.workers.vllm.metadata import Load, StepPlan
+from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load
 from kvferry.workers.vllm.resume.core import ResumedRequests
+from kvferry.workers.vllm.roles.messages import StepMetadata
+from kvferry.workers.vllm.roles.scheduler import SchedulerContext
+from kvferry.workers.vllm.worker_side import RankReport
 
 
 @dataclass(slots=True)
@@ -39,17 +41,47 @@ class _Candidate:
     received: Sampled | TokenOutcome = TokenOutcome.NOT_SENT
 
 
+def start(context: SchedulerContext) -> FirstTokens | UnusedTokens:
+    engine = context.setup.vllm_config
+    if not context.setup.groups.transfers_last_token:
+        return UnusedTokens(TokenOutcome.MODEL)
+    if why := compat.find_obstacle(engine):
+        raise FeatureUnavailableError(why, is_expected=True)
+    return FirstTokens(engine, context.side.weights, context.features.get_hooks(OptionalFeature.FAILOVER))
+
+
+def count_unused(_: SchedulerContext, __: str) -> UnusedTokens:
+    return UnusedTokens(TokenOutcome.ENGINE)
+
+
+class UnusedTokens:
+    """Counts every hand-off under the ``outcome`` for which this engine samples all first tokens itself."""
+
+    def __init__(self, outcome: TokenOutcome) -> None:
+        self._outcome = outcome
+        self._num_loads = 0
+
+    def plan_step(self, _: Step, metadata: StepMetadata) -> None:
+        if metadata.plan is not None:
+            self._num_loads += len(metadata.plan.loads)
+
+    def take_counts(self) -> dict[str, int]:
+        counts = {f"first_tokens:{self._outcome}": self._num_loads} if self._num_loads else {}
+        self._num_loads = 0
+        return counts
+
+
 class FirstTokens:
     """Emits the first tokens that hand-offs supply.
 
     Create it while vLLM creates its scheduler. The connector API cannot add output, so this wraps ``update_from_output``.
     """
 
-    def __init__(self, engine: VllmConfig, groups: Groups, weights: EngineWeights, trails: ResumedRequests) -> None:
+    def __init__(self, engine: VllmConfig, weights: EngineWeights, trails: ResumedRequests | None) -> None:
         self._engine = engine
         self._weights = weights
         self._trails = trails
-        self._scheduler = find_on_stack("SchedulerInterface")
+        self._scheduler = require_on_stack("SchedulerInterface")
         self._candidates: dict[str, _Candidate] = {}
         # The first tokens that prefill instances have sampled and that this engine emits with the current step, by request ID.
         self._due: dict[str, int] = {}
@@ -57,20 +89,19 @@ class FirstTokens:
         # which gets each when its request is first scheduled.
         self._adopted: dict[str, int] = {}
         self._counts = Counter[TokenOutcome]()
-        self._obstacle = self._check_engine(groups)
-        if self._obstacle is None:
-            intercept(self._scheduler, "update_from_output", self._finish_step)
+        intercept(self._scheduler, "update_from_output", self._finish_step)
 
-    def plan_step(self, plan: StepPlan, step: Step) -> StepTokens | None:
-        """Return what the ranks need in this step to hand off first output tokens from prefill to decode, or None.
+    def plan_step(self, step: Step, metadata: StepMetadata) -> None:
+        """Add what the ranks need in this step to hand off first output tokens from prefill to decode.
 
         Prefill ranks get digests of the sampling settings, and decode ranks get the tokens that hand-offs have supplied. This
         also starts tracking the step's new KV loads, which may bring such tokens.
         """
+        plan = metadata.plan or EMPTY_PLAN
         for load in plan.loads:
             self._follow(load)
-        if self._obstacle is not None or not (plan.prompts or self._adopted):
-            return None
+        if not (plan.prompts or self._adopted):
+            return
         tokens = StepTokens({}, {})
         for prompt in plan.prompts:
             request = self._scheduler.requests[prompt.request]
@@ -78,20 +109,13 @@ class FirstTokens:
                 tokens.settings[prompt.request] = digest_settings(self._engine, request)
         for req_id in self._adopted.keys() & step.num_scheduled_tokens.keys():
             tokens.adopted[req_id] = self._adopted.pop(req_id)
-        return tokens
+        metadata.first_tokens = tokens
 
-    def receive(self, received: Mapping[str, Sampled | TokenOutcome]) -> None:
-        """Record the first tokens that ranks have received. Other ranks may still be loading the same requests."""
-        for req_id, each in received.items():
+    def apply_output(self, output: ConnectorOutput, report: RankReport) -> None:
+        """Record the tokens that ranks have received, and decide on each whose hand-off has ended on all ranks."""
+        for req_id, each in report.first_tokens.items():
             if (candidate := self._candidates.get(req_id)) is not None:
                 candidate.received = each
-
-    def end_loads(self, output: ConnectorOutput) -> None:
-        """Decide, for each hand-off that has ended, whether to use the prefill instance's first token.
-
-        The caller must first process the ranks' reports from the same step. They deliver the tokens, and reveal any weight update
-        that would make a token unusable.
-        """
         for req_id in output.finished_recving or ():
             if (candidate := self._candidates.pop(req_id, None)) is None:
                 continue
@@ -101,7 +125,8 @@ class FirstTokens:
                 verdict = TokenOutcome.PREFILL
             self._counts[verdict] += 1
 
-    def finish_request(self, req_id: str) -> None:
+    def finish_request(self, request: Request, _: object) -> None:
+        req_id = request.request_id
         self._candidates.pop(req_id, None)
         self._due.pop(req_id, None)
         self._adopted.pop(req_id, None)
@@ -114,21 +139,7 @@ class FirstTokens:
         self._counts.clear()
         return counts
 
-    def _check_engine(self, groups: Groups) -> TokenOutcome | None:
-        if not groups.transfers_last_token:
-            return TokenOutcome.MODEL
-        if self._scheduler is None:
-            report_off(OptionalFeature.FIRST_TOKEN, "the connector was not created by a SchedulerInterface")
-            return TokenOutcome.ENGINE
-        if why := compat.find_obstacle(self._engine):
-            report_off(OptionalFeature.FIRST_TOKEN, why, is_expected=True)
-            return TokenOutcome.ENGINE
-        return None if check_needs(OptionalFeature.FIRST_TOKEN, compat.SCHEDULER_NEEDS) else TokenOutcome.ENGINE
-
     def _follow(self, load: Load) -> None:
-        if self._obstacle is not None:
-            self._counts[self._obstacle] += 1
-            return
         request = self._scheduler.requests.get(load.request)
         # vLLM can schedule a KV load between two steps, so the request may have ended since. It then does not need the first
         # output token from the prefill instance.
@@ -152,7 +163,8 @@ class FirstTokens:
             return candidate.received
         if candidate.received.settings != candidate.settings:
             return TokenOutcome.SETTINGS
-        if self._may_have_other_weights(candidate) or not self._trails.can_report(request.request_id):
+        can_report = self._trails is None or self._trails.can_report(request.request_id)
+        if self._may_have_other_weights(candidate) or not can_report:
             return TokenOutcome.WEIGHTS
         return candidate.received
 
@@ -164,6 +176,6 @@ class FirstTokens:
         while self._due:
             req_id, token = self._due.popitem()
             self._adopted[req_id] = token
-            report = self._trails.take_report(req_id)
+            report = {} if self._trails is None else self._trails.take_report(req_id)
             compat.emit_token(self._scheduler, outputs, req_id, token, report)
         return outputs

@@ -14,4 +14,6 @@ In the scheduler:
 - ``chunks`` plans which blocks each prefill step makes readable, and takes the holds.
 - ``step_writes`` and ``overlap`` decide which sends and loads need not wait for the steps in flight.
 - ``idle`` slows the empty steps of an engine that only waits for KV.
+
+``hooks`` starts the features among these.
 """

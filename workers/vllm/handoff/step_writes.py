@@ -70,7 +70,7 @@ class StepWrites:
         if not step.total_num_scheduled_tokens:
             return
         self._previous = self._current
-        if may_load_in_step(step, has_siblings=self._has_siblings) or not (has_prefills or self._follows_all_steps):
+        if not (has_prefills or self._follows_all_steps) or may_load_in_step(step, has_siblings=self._has_siblings):
             self._current = _ANYTHING
         else:
             self._current = self._list_writes(step, requests)

@@ -3,8 +3,10 @@
 Three things must match before KV is reused:
 
 - the engine configuration (``fingerprint``), which sidecars compare and block keys include;
-- the weights loaded right now, which each rank follows (``watcher``) and the scheduler combines (``weights``);
+- the weights loaded right now, which each rank identifies (``rank``) and the scheduler combines (``weights``);
 - the request's inputs: tokens, media, embeddings and its LoRA adapter (``inputs``).
+
+``updates`` starts the ``watcher``, which follows changes of the weights. Without it, ``fixed`` requires that there can be none.
 
 Read ``weights`` first. The weights and the inputs travel in the hand-off digest (:mod:`kvferry.common.protocol.digest`).
 """

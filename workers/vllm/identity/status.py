@@ -41,6 +41,7 @@ class CoreStatus:
         # forces a refresh.
         self._sequences: tuple[int, ...] | None = None
         self._has_rpc_failed = False
+        self._may_be_broken = False  # A call has failed since the last request arrived.
 
     def run_rpc(self, collective_rpc: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a ``collective_rpc`` that an operator has requested, and invalidate the cached status of the model's weights.
@@ -48,10 +49,20 @@ class CoreStatus:
         Any such call may change the weights.
         """
         self._sequences = None
-        self._has_rpc_failed = True
-        result = collective_rpc(*args, **kwargs)
         self._has_rpc_failed = False
-        return result
+        try:
+            return collective_rpc(*args, **kwargs)
+        except BaseException:
+            self._has_rpc_failed = True
+            self._may_be_broken = True
+            raise
+
+    def find_failure(self) -> str:
+        """Return how a weight update has left the model unusable, if one has. This calls the ranks only after a failed call."""
+        if self._may_be_broken or self._status.failure:
+            self.read()
+            self._may_be_broken = False
+        return self._status.failure
 
     def read(self) -> str:
         """Return the status of the engine's model weights, encoded for the ``/health`` response that routers read."""

@@ -15,20 +15,18 @@ import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 
 import torch
 
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.vllm.compat.runtime import has_load_plan, watch_weights
-from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.copies import WeightLabels
-from kvferry.workers.vllm.identity.fingerprint import hash_model_settings
 from kvferry.workers.vllm.identity.inputs import Adapters
+from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.identity.status import RankStatus
-from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
-from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, WeightView, unknown
+from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
@@ -44,39 +42,26 @@ _ROW_BYTES = 4 * _ROW_WORDS
 _CHUNK_BYTES = 1024 * _ROW_BYTES
 
 
-class WeightWatcher:
+class WeightWatcher(RankWeights):
     """Tracks the weight identity of ``worker``, vLLM's worker for one rank. It runs on the worker's main thread.
 
     Args:
         version: The operator's name for the weights loaded at start, if any.
         on_update: Called when an update has finished and :attr:`report` reflects it.
-
-    Attributes:
-        report: The identity of the rank's weights as of the latest step or finished update, as it is sent to the scheduler.
-        revision: The hash of the model's files for the KV fingerprint. It covers only config.json if the weights are identified
-            by their tensors or by a version.
-        adapters: The rank's LoRA adapters, or None if LoRA is disabled.
-        changes: The log of the rank's weight and adapter changes. A request can resume only on an instance with the same weights.
     """
 
     def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
-        self.on_update = on_update
         self._worker = worker
         self._engine = worker.vllm_config
         self._model = worker.get_model()
-        self.checkpoints = Checkpoints(self._engine)
         self._is_asleep = False
-        self._labels = WeightLabels(worker, self.checkpoints.config.revision, self._checksum_parameters)
-        if version:
-            identity = WeightIdentity(Origin.VERSION, version)
-        else:
-            identity = self._labels.identify_copy() or self.checkpoints.initial
+        super().__init__(self._engine, rank, version)
+        self.on_update = on_update
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
-        self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
+        self._history = WeightHistory(self.report.identity, self.checkpoints.tensor_names, parameters)
         self._update = Update()
         # Whether a weight update is in progress: vLLM has called start_weight_update, but not yet finish_weight_update.
         self._in_session = False
-        self._may_have_changed = False
         # A checksum of the model's parameters, to detect writes that bypass the update hooks. A normal update resets it to None.
         self._baseline: str | None = None
         # An error message for each model (main or draft) that a failed weight update has left incomplete.
@@ -86,12 +71,6 @@ class WeightWatcher:
         self._num_loads = 0
         self._num_initial_placeholders = self._count_placeholders()
         self._num_adapter_swaps = 0
-        self._is_reported = True
-        self.revision = self.checkpoints.initial_revision
-        self.changes = RankChanges(rank)
-        self._settings_digest = hash_model_settings(self.checkpoints.config, self._engine)
-        self._publish(WeightReport(rank, identity))
-        self.adapters: Adapters | None = None
         if self._engine.lora_config:
             self.adapters = Adapters(worker.model_runner.lora_manager, self._count_swap, self.changes.add)
         watch_weights(
@@ -117,22 +96,6 @@ class WeightWatcher:
         """
         self._ensure_baseline()
         return self.report
-
-    def refresh(self, view: WeightView) -> bool:
-        """Before an engine step, update this rank's report to the scheduler of which model weights it has loaded.
-
-        ``view`` is what the scheduler knew about the weights when it planned the step. Return False if they have changed since.
-        """
-        rank = self.report.rank
-        if self._may_have_changed or view.num_checks > self.report.num_checks:
-            self._advance(view.num_checks)
-        return rank < len(view.sequences) and view.sequences[rank] == self.report.sequence
-
-    def take_reports(self) -> tuple[WeightReport, ...]:
-        """Return this rank's latest report of its weights for the scheduler, or () if that report was already returned."""
-        reports = () if self._is_reported else (self.report,)
-        self._is_reported = True
-        return reports
 
     def set_version(self, version: object) -> None:
         """Name the weights that are loaded now. Operators call this as the worker RPC ``kvferry_set_weight_version``."""
@@ -169,18 +132,16 @@ class WeightWatcher:
         has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)
         self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
+    @cached_property
+    def _labels(self) -> WeightLabels:
+        return WeightLabels(self._worker, self.checkpoints.config.revision, self._checksum_parameters)
+
+    def _identify_initial(self) -> WeightIdentity:
+        return self._labels.identify_copy() or self.checkpoints.initial
+
     def _publish(self, report: WeightReport) -> None:
-        self.report = report
         self._labels.export(report.identity)
-        is_known = report.identity.origin is not Origin.UNKNOWN
-        self.changes.add(BASE, hash_values(self._settings_digest, str(report.identity)) if is_known else None)
-        if report.identity.origin is Origin.CHECKPOINT:
-            self.revision = report.identity.value
-        elif report.identity.origin is not Origin.UNKNOWN:
-            # The checkpoint files no longer describe the loaded weights, so the model revision that peers compare covers only
-            # config.json. KV from different weights still cannot mix, because store keys and hand-off checks also include the
-            # weights' checksums or their operator-assigned version.
-            self.revision = self.checkpoints.config.revision
+        super()._publish(report)
 
     def _identify(self) -> WeightIdentity:
         if self._in_session:

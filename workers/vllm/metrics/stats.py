@@ -8,8 +8,10 @@ from typing import Any
 
 from kvferry.handoff import HandoffReport
 from kvferry.stored import STORE_SOURCES
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.features.journal import find_journal, open_journal
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
+from kvferry.workers.vllm.features import ADAPTER
 from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
@@ -89,6 +91,7 @@ _COUNTERS = {
     "timed_prefill_seconds": "Seconds that those tokens took.",
 }
 _PROMPT_TOKENS = "Prompt tokens by the source of their KV. Requests that another instance has prefilled are left out."
+_LEFT_OUT = "1 for each feature that KVFERRY_FEATURES leaves out."
 _FIRST_TOKENS = "Hand-offs that supplied the first token (prefill), or else by the cause for which this instance sampled it."
 
 
@@ -109,6 +112,13 @@ class Metrics(KVConnectorPromMetrics):
             for choice in choices:
                 by_engine = {engine: counter.labels(*values, choice) for engine, values in labels.items()}
                 self._counters[f"{name}:{choice}"] = by_engine
+        # An API server without kvferry's middleware has no other way to tell routers that this is intended.
+        if left_out := FeatureSet(ADAPTER).left_out:
+            gauge = self._gauge_cls(
+                name="vllm:kvferry_feature_left_out", documentation=_LEFT_OUT, labelnames=["feature"], multiprocess_mode="max"
+            )
+            for feature in left_out:
+                gauge.labels(feature).set(1)
 
     def observe(self, transfer_stats_data: Mapping[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

@@ -8,7 +8,7 @@ after each of the request's steps until it has a new token, and runs before vLLM
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -99,7 +99,7 @@ class ModelCheck:
         self.last_planned_step += 1
         self._steps.append((step, self.last_planned_step))
 
-    def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, ModelReport]]:
+    def check_step(self, step: Step, changes: Sequence[ModelChange]) -> tuple[dict[str, str], dict[str, ModelReport]]:
         """After an engine step, check that requests resumed from another instance ran with the same weights as there.
 
         ``changes`` are the changes of weights or LoRA adapters that the ranks reported with the step's output.
@@ -108,6 +108,8 @@ class ModelCheck:
         reads the output. The second says which weights computed a request, and is to be passed to :meth:`add_reports`.
         """
         number = self._take_number(step)
+        if not (changes or self._unproven or self._unreported or self._refusals or self._timeline.has_pending_changes):
+            return {}, {}
         self._timeline.add(changes, self.last_planned_step)
         if self._timeline.has_pending_changes and self._timeline.advance(number):
             self._unreported.update(self._sequences)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvferry.workers.vllm.compat.resume import (
     advance_grammar,
     can_extend_prompt,
-    can_restore_outputs,
     extend_prompt,
+    find_setting_obstacle,
     restore_outputs,
 )
 from kvferry.workers.vllm.compat.runtime import find_on_stack
@@ -54,7 +54,7 @@ class OutputRestorer:
         For a prefill request, they are appended to the prompt, and their number is returned. Otherwise the result is 0.
         """
         params = request.kv_transfer_params
-        if not params or not (tokens := params.pop(PARAM, None)) or not can_restore_outputs(self._engine):
+        if not params or not (tokens := params.pop(PARAM, None)) or find_setting_obstacle(self._engine):
             return 0
         is_prefill = bool(params.get("do_remote_decode"))
         if not can_continue(self._engine, tokens, request.num_prompt_tokens, float("inf") if is_prefill else request.max_tokens):

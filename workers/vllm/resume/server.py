@@ -17,15 +17,13 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import OTHER_SAMPLES, Action, Difference, Feature, Output, Record
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
-from kvferry.workers.vllm.compat.cache_feed import has_feed
-from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obstacle
-from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
 from kvferry.workers.vllm.resume.generation import FAILURES, Generation, Prompt, Sample, follow
-from kvferry.workers.vllm.resume.messages import ModelOrder, encode, take_report
+from kvferry.workers.vllm.resume.messages import KEY, ModelOrder, ModelReport, encode, take_report
 from kvferry.workers.vllm.resume.request_check import RequestCheck
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
 
@@ -46,29 +44,23 @@ class ServerAdapter:
         self._generations = WeakKeyDictionary[Stream, Generation]()
         # The state of each sequence whose output is recorded for failover, keyed by its request ID in the engine core.
         self._samples = WeakValueDictionary[str, Sample]()
+        # The resumed ones among them that the scheduler has not yet accepted or refused.
+        self._unconfirmed = WeakValueDictionary[str, Sample]()
+        self._announced: set[Feature] = set()
+
+    def announce(self, feature: Feature) -> None:
+        """Name ``feature`` to routers in the responses to their health checks."""
+        self._announced.add(feature)
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
-        if (client := getattr(self._state, "engine_client", None)) is None:
-            return set()
+        return self._announced
+
+    def record_requests(self) -> None:
+        """Patch the engine's client. Raises FeatureUnavailableError if the engine's settings rule failover out."""
+        client = self._state.engine_client
         engine = client.vllm_config
-        if not any(getattr(each, "restores_outputs", False) for each in compat.list_connectors(engine)):
-            report_off(OptionalFeature.FAILOVER, "KvferryConnector is not among its KV connectors", is_expected=True)
-            return set()
-        fail_calls_on_exit(getattr(client, "engine_core", None))
-        transfer = engine.kv_transfer_config
-        has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
-        features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())
-        features.add(Feature.RUNS)
-        responses = getattr(self._state, "openai_serving_responses", None)
-        if self.can_record(_RESPONSES) and not getattr(responses, "enable_store", True):
-            features.add(Feature.STATELESS)
-        if why := find_render_obstacle(self._state):
-            report_off(OptionalFeature.RENDERING, why, is_expected=not can_generate(self._state))
-        else:
-            features.add(Feature.RENDER)
-        if why := compat.find_server_obstacle(engine):
-            report_off(OptionalFeature.FAILOVER, why, is_expected=compat.find_setting_obstacle(engine) is not None)
-            return features
+        if why := compat.find_setting_obstacle(engine):
+            raise FeatureUnavailableError(why, is_expected=True)
         if not self.can_record(_RESPONSES):
             reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
             report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
@@ -81,7 +73,7 @@ class ServerAdapter:
         intercept(self._processor, "process_outputs", self._take_reports)
         for name in compat.MESSAGES_LOGGERS:
             logging.getLogger(name).addFilter(_is_worth_logging)
-        return features | {Feature.RESUME, Feature.PROOF}
+        self._announced |= {Feature.RESUME, Feature.PROOF}
 
     def list_conditions(self) -> list[Feature]:
         return []
@@ -200,6 +192,8 @@ class ServerAdapter:
             weights = earlier.weights if earlier else None
             order = ModelOrder(generation.name, weights, earlier.adapter if earlier else "", stream.is_move)
             compat.add_extra_args(request, encode(order))
+            if tokens:
+                self._unconfirmed[request.request_id] = sample
             await original(request)
         elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):
             await original(discarded)
@@ -251,6 +245,8 @@ class ServerAdapter:
         A report identifies the weights and LoRA adapter that a request uses, or says why its interrupted stream cannot resume on
         this instance. In the latter case, the request fails.
         """
+        if self._unconfirmed:
+            self._refuse_unconfirmed(outputs)
         for output in outputs:
             if output.kv_transfer_params is None or (report := take_report(output)) is None:
                 continue
@@ -264,6 +260,16 @@ class ServerAdapter:
             else:
                 sample.reports.append((sample.state.detokenizer.num_output_tokens(), report))
         return original(outputs, *args, **kwargs)
+
+    def _refuse_unconfirmed(self, outputs: list[Any]) -> None:
+        """Refuse each resumed sequence whose first token has no report.
+
+        Failover is then off in the scheduler, which has ignored the earlier output and begun the response again.
+        """
+        for output in outputs:
+            is_first = output.new_token_ids and self._unconfirmed.pop(output.request_id, None) is not None
+            if is_first and KEY not in (output.kv_transfer_params or ()):
+                output.kv_transfer_params = encode(ModelReport(difference="features"))
 
     def _replay(self, stream: Stream, call: Prompt, state: Any) -> bool:
         """Feed a sequence's output from its previous instance to vLLM's detokenizer. Return True if it is unfinished."""

@@ -1,80 +1,85 @@
-"""kvferry's middleware in vLLM's FastAPI application."""
+"""kvferry's middleware in vLLM's FastAPI application, which starts the API server's features.
+
+A feature's hooks may have the method ``begin_serving(departure)``, which runs once all have started.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import threading
+from dataclasses import dataclass
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.adapter_receipts import ReceiptMiddleware
-from kvferry.workers.features import report_off
+from kvferry.common.protocol.trails import Feature
+from kvferry.workers.features import report_off, report_on
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
-from kvferry.workers.resume.middleware import Adapter, ResumeMiddleware
+from kvferry.workers.resume.middleware import ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
-from kvferry.workers.resume.timing import TokenizeTimer
-from kvferry.workers.vllm.compat.batch_size import add_batch_size
-from kvferry.workers.vllm.compat.discarding import skip_discarded_output
-from kvferry.workers.vllm.compat.liveness import add_liveness
-from kvferry.workers.vllm.compat.resume import list_connectors
+from kvferry.workers.resume.servers import ServerGroup
+from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
-from kvferry.workers.vllm.compat.weight_status import add_weight_status
+from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.resume.server import ServerAdapter
 from kvferry.workers.vllm.server.relaying import Relay
-from kvferry.workers.vllm.server.shutdown import delay_shutdown
+
+
+@dataclass(slots=True)
+class ServerContext:
+    """What a feature gets when it starts in an API server.
+
+    Attributes:
+        app: The ASGI application so far, which a feature may wrap.
+        outer_app: vLLM's FastAPI application.
+        engine_client: The ``AsyncLLM``.
+    """
+
+    app: App
+    outer_app: Any
+    engine_client: Any
+    adapter: ServerAdapter
+    servers: ServerGroup
+    num_servers: int
 
 
 class ServerMiddleware:
-    """Adds resumption, liveness checks and delayed shutdown to ``app``, inside vLLM's FastAPI application ``outer_app``."""
+    """Wraps ``app`` inside vLLM's FastAPI application ``outer_app``, once that has its engine. That is normally at start-up."""
 
-    def __init__(self, app: App, outer_app: Any, adapter: Adapter) -> None:
+    def __init__(self, app: App, outer_app: Any, adapter: ServerAdapter) -> None:
         self._app = app
         self._outer_app = outer_app
         self._adapter = adapter
+        self._features = FeatureSet(ADAPTER)
         self._wrapped: App | None = None
-        self._holding: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if self._wrapped is None:
             self._wrapped = self._start()
-        await self._wrapped(scope, receive, send)
+        await (self._wrapped or self._app)(scope, receive, send)
 
-    def _start(self) -> App:
-        """Build the middleware stack on first use, normally at start-up.
-
-        The engine did not exist when this object was created.
-        """
+    def _start(self) -> App | None:
         use_vllm_log_handlers()
+        if self._features.find_obstacle(OptionalFeature.API_SERVER, Place.API_SERVER):
+            self._features.start(Place.API_SERVER, None)  # Every part here requires that feature, so this only reports them.
+            return self._app
         state = self._outer_app.state
-        client = _find_client(state)
+        if (client := getattr(state, "engine_client", None)) is None:
+            report_off(OptionalFeature.API_SERVER, "vLLM's application has no state.engine_client")
+            return None
+        report_on(OptionalFeature.API_SERVER)
         num_servers = getattr(getattr(client, "engine_core", None), "client_count", 1)
         servers = connect_servers(num_servers)
-        app = self._app
-        if client is not None:
-            app = add_liveness(TokenizeTimer(app, client, "generate"), client, servers)
-            app = add_weight_status(app, client)
-            app = ReceiptMiddleware(app)
-            app = add_batch_size(app, client)
-        resume = ResumeMiddleware(app, self._adapter, servers)
-        if client is None:
-            return resume
-        skip_discarded_output(client)
-        # Defer SIGTERM until the instance has drained. That works only under ``vllm serve``, which is recognized by
-        # ``state.server`` and has installed its signal handlers by now.
-        if hasattr(state, "server") and threading.current_thread() is threading.main_thread():
-            self._holding = delay_shutdown(client, resume.departure, num_servers)
-        else:
-            reason = "a program other than vllm serve handles the API server's signals"
-            report_off(OptionalFeature.MOVES_AT_SHUTDOWN, reason, is_expected=True)
-        return Relay(resume, self._outer_app, servers, _find_responses(state)) if num_servers > 1 else resume
+        context = ServerContext(self._app, self._outer_app, client, self._adapter, servers, num_servers)
+        self._features.start(Place.API_SERVER, context)
+        if not find_handoff_sibling(client.vllm_config.kv_transfer_config):
+            self._adapter.announce(Feature.SAMPLES)
+        responses = getattr(state, "openai_serving_responses", None)
+        if self._adapter.can_record("/v1/responses") and not getattr(responses, "enable_store", True):
+            self._adapter.announce(Feature.STATELESS)
+        resume = ResumeMiddleware(context.app, self._adapter, servers)
+        for begin_serving in self._features.list_handlers("begin_serving"):
+            begin_serving(resume.departure)
+        return Relay(resume, self._outer_app, servers, _find_stored(responses)) if num_servers > 1 else resume
 
 
-def _find_client(state: Any) -> Any:
-    """Return the server's ``AsyncLLM`` if it has one with kvferry's connector, and otherwise None."""
-    client = getattr(state, "engine_client", None)
-    connectors = list_connectors(client.vllm_config) if client is not None else []
-    return client if any(getattr(each, "restores_outputs", False) for each in connectors) else None
-
-
-def _find_responses(state: Any) -> Any:
-    serving: Any = getattr(state, "openai_serving_responses", None)
-    return serving.response_store if getattr(serving, "enable_store", False) else None
+def _find_stored(responses: Any) -> Any:
+    return responses.response_store if getattr(responses, "enable_store", False) else None

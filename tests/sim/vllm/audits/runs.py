@@ -18,7 +18,7 @@ from tests.sim.vllm.audits.edges import KEY, replace_audit_edges, wrap
 from tests.sim.vllm.clients import Clients, Job
 from tests.sim.vllm.device import Device
 from tests.sim.vllm.model import hash_text
-from tests.sim.vllm.plan import draw_plan
+from tests.sim.vllm.plan import draw_full_plan
 from tests.sim.vllm.world import World
 
 # The fewest seeds among which each comparison must occur. Only some cache families hand off a first token.
@@ -40,7 +40,7 @@ def _encode(action, id_):
 
 def _draw_plan(seed):
     """The stand-in for NIXL computes what it loads, and vLLM's checksums would turn most damage into a recomputation."""
-    plan = draw_plan(seed)
+    plan = draw_full_plan(seed)
     engines = tuple(replace(spec, has_checksums=False) for spec in plan.engines)
     return replace(plan, engines=engines, sibling=plan.sibling.replace("NixlStandIn", ""))
 
@@ -76,7 +76,7 @@ class _Run:
     async def _live(self, world):
         await world._live()
         await self._check_traffic()
-        if any(engine.connectors[0]._scheduler.weights.identity.salt is None for engine in world.engines):
+        if any(engine.connectors[0]._scheduler.side.weights.identity.salt is None for engine in world.engines):
             return  # Without known weights, an engine copies no KV.
         for is_damaged in (False, True, True):
             if len(world.engines) > 1:
@@ -216,7 +216,7 @@ def search(seeds):
     for seed in seeds:
         gc.disable()
         if violations := _Run(seed, counts).run():
-            print(f"audited seed {seed} ({draw_plan(seed).engines[0].config.model}): {violations[0]}", flush=True)
+            print(f"audited seed {seed} ({draw_full_plan(seed).engines[0].config.model}): {violations[0]}", flush=True)
             num_broken += 1
         gc.collect(0)
     gc.enable()

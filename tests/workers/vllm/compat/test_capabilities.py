@@ -1,4 +1,4 @@
-"""Other connectors and cache managers are recognized by what they do, whatever their names."""
+"""Other connectors and cache managers are recognized by what they declare or inherit."""
 
 from types import SimpleNamespace
 
@@ -9,51 +9,37 @@ from kvferry.workers.vllm.compat.caches import read_cache_groups
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 from kvferry.workers.vllm.compat.siblings import hands_off
 
-ROLE = "do_remote_prefill"
-
 
 class Declaring:
     _cache_hit_source = SimpleNamespace(name="P2P")
 
 
-class Responding:
-    def request_finished(self, request, blocks):
-        return True, {"do_remote_prefill": True, "peer": "host"}
+class NixlConnector:
+    """As in vLLM 0.31, it declares nothing."""
 
 
-class Inheriting(Responding):
+class Inheriting(NixlConnector):
     pass
 
 
-class Planner:
-    @staticmethod
-    def find_peer(params):
-        return params[ROLE] and params["remote_engine_id"]
-
-
-class Delegating:
-    def __init__(self):
-        self.planner = Planner()
-
-
 class NixlCache:
-    def get_num_new_matched_tokens(self, request, num_computed):
-        return 0 if request.kv_transfer_params.get("do_remote_prefill") else 16
+    _cache_hit_source = SimpleNamespace(name="HOST")
 
 
-class RemoteCache:
-    def __init__(self, settings):
-        self.host = settings["remote_host"]
+@pytest.mark.parametrize(("connector", "expected"), [(Declaring, True), (Inheriting, True), (NixlCache, False), (object, False)])
+def test_only_a_connector_that_transfers_kv_from_prefill_to_decode_is_recognized(connector, expected):
+    assert hands_off(connector) == expected
 
 
-@pytest.mark.parametrize("connector", [Declaring, Responding, Inheriting, Delegating])
-def test_connector_that_transfers_kv_from_prefill_to_decode_is_recognized(connector):
-    assert hands_off(connector)
+def test_setting_names_the_connector_that_hands_off():
+    def find(chosen):
+        ours = {"kv_connector": "KvferryConnector", "kv_connector_extra_config": {"handoff_connector": chosen}}
+        children = [{"kv_connector": "NixlConnector"}, {"kv_connector": "Custom"}, ours]
+        return find_handoff_sibling(SimpleNamespace(kv_connector_extra_config={"connectors": children}))
 
-
-@pytest.mark.parametrize("connector", [NixlCache, RemoteCache])
-def test_connector_that_only_caches_kv_is_not_taken_for_a_handoff_connector(connector):
-    assert not hands_off(connector)
+    assert [find(chosen) for chosen in ("", "Custom", "KvferryConnector")] == ["NixlConnector", "Custom", None]
+    with pytest.raises(ConfigError, match="NixlConnector, Custom, KvferryConnector"):
+        find("Costum")
 
 
 def test_other_handoff_connector_is_found_inside_a_nested_multi_connector():

@@ -7,21 +7,15 @@ from unittest.mock import Mock
 import pytest
 
 from kvferry.workers.vllm.compat import runtime
-from kvferry.workers.vllm.resume import server
 
 
 @pytest.fixture
 async def core(monkeypatch):
-    """The engine core's client in a server that has the connector, but cannot resume streams."""
+    """The engine core's client in a server that has the connector."""
     monkeypatch.setattr(runtime, "_LIVENESS_SECONDS", 0.001)
-    monkeypatch.setattr(server.compat, "list_connectors", lambda _: [SimpleNamespace(restores_outputs=True)])
-    monkeypatch.setattr(server.compat, "find_server_obstacle", lambda _: "this is a stand-in")
-    monkeypatch.setattr(server.compat, "find_setting_obstacle", lambda _: "this is a stand-in")
     result = asyncio.Future()
     core = SimpleNamespace(result=result, _call_utility_async=lambda method, engine: result, ensure_alive=Mock())
-    transfer = SimpleNamespace(kv_connector="KvferryConnector", kv_connector_extra_config={})
-    client = SimpleNamespace(engine_core=core, vllm_config=SimpleNamespace(kv_transfer_config=transfer))
-    server.ServerAdapter(SimpleNamespace(engine_client=client, args=SimpleNamespace())).start(None)
+    runtime.fail_calls_on_exit(core)
     return core
 
 

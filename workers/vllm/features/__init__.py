@@ -1,0 +1,39 @@
+"""Declares all that the vLLM adapter uses and patches. It can be imported without vLLM.
+
+``core`` lists the names without which the engine refuses to start. The features are in ``weights``, ``failover``, ``handoffs``,
+``caches`` and ``server``, and each points to the code that starts it. ``names`` has the places and the prefixes that they share.
+"""
+
+from kvferry.workers.features.declarations import EngineAdapter
+from kvferry.workers.vllm.features import caches, core, failover, handoffs, server, weights
+from kvferry.workers.vllm.features.names import Place as Place
+
+# A later feature wraps an earlier one, where both patch a method or add middleware.
+_FEATURES = (
+    server.API_SERVER,
+    server.CLEAN_EXIT,
+    server.TOKENIZE_TIME,
+    server.LIVENESS,
+    weights.WEIGHT_UPDATES,
+    weights.WEIGHT_STATUS,
+    server.ADAPTER_RECEIPTS,
+    server.BATCH_SIZE,
+    server.BARE_PREFILLS,
+    server.RENDERING,
+    failover.FAILOVER,
+    failover.MOVES_WITH_KV,
+    failover.MOVE_ADMISSION,
+    failover.MOVES_AT_SHUTDOWN,
+    handoffs.LOAD_RESERVE,
+    handoffs.LOAD_OVERLAP,
+    handoffs.FIRST_TOKEN,
+    caches.BLOCK_MAJOR_CACHE,
+    caches.PAGE_TABLE_BUDGET,
+    caches.CACHE_FEED,
+    caches.AUDITS,
+    handoffs.IDLE_WAITS,
+)
+
+ADAPTER = EngineAdapter(
+    engine="vLLM", package="vllm", tested=("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"), core=core.PARTS, features=_FEATURES
+)

@@ -1,0 +1,127 @@
+"""The features that arrange, report and audit the KV cache."""
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import Need
+from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.vllm.features import names
+from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.server import CORE_CALLS
+
+_FOLLOW = "to follow the prefix cache"
+_EVENT_HOOK = "a connector hook for KV events"
+_RESOLVE = "vllm.v1.attention.backends.utils:resolve_kv_cache_layout"
+
+BLOCK_MAJOR_CACHE = Feature(
+    OptionalFeature.BLOCK_MAJOR_CACHE,
+    without="The cache on a GPU is layer-major, so a block takes one copy for each layer.",
+    needs=(
+        Need(
+            f"{_RESOLVE}(vllm_config, layer_configs) | {_RESOLVE}(vllm_config, kv_cache_specs)",
+            "to read the layers from the stack",
+        ),
+        *declare_needs(
+            "to tell whether the layout only reorders pages",
+            {
+                f"{names.CACHES}AttentionSpec.": "block_stride_alignment dtype page_size_padded tokens_per_state",
+                "vllm.config:": "AttentionConfig.hisparse_config CacheConfig.user_specified_block_size",
+                "vllm.v1.kv_cache_layout:KVCacheLayout.": "BLHNC LBHNC",
+            },
+        ),
+    ),
+    parts=(Part(Place.CACHE_LAYOUT, start=f"{OURS}compat.caches:LayoutHooks"),),
+)
+
+PAGE_TABLE_BUDGET = Feature(
+    OptionalFeature.PAGE_TABLE_BUDGET,
+    without="A rank assumes the minimum of spare GPU memory for page tables, so a large store may stay unpinned.",
+    parts=(
+        Part(
+            Place.WORKER,
+            (Need(f"{names.WORKER_BASE}model_runner", "to find the worker"),),
+            start=f"{OURS}handoff.hooks:set_page_table_budget",
+        ),
+        Part(
+            Place.GPU_WORKER,
+            declare_needs(
+                "to see how much device memory is spare",
+                {
+                    names.WORKER: "init_snapshot requested_memory",
+                    "vllm.utils.mem_utils:MemorySnapshot.": "free_memory total_memory",
+                    "vllm.v1.worker.gpu.model_runner:": "GPUModelRunner.extensible_kv_cache>=0.34",
+                    "vllm.v1.worker.extensible_kv_cache:": "ExtensibleKVCache.reserved_headroom_bytes>=0.34",
+                },
+            ),
+        ),
+    ),
+)
+
+_FEED_PATCHES = tuple(
+    Patch(names.POOL + name, _FOLLOW, _EVENT_HOOK)
+    for name in ("enable_kv_cache_events", "take_events", "reset_prefix_cache", "emit_cached_block_events")
+)
+
+CACHE_FEED = Feature(
+    OptionalFeature.CACHE_FEED,
+    without="The router sees the engine's [prefix cache](../design/engine-caches.md) only if it publishes KV events.",
+    requires=(OptionalFeature.API_SERVER,),
+    # The API server checks the scheduler's names too, so that it announces no feed that the scheduler lacks.
+    needs=(Need("vllm.v1.engine.core:EngineCore", _FOLLOW), *(patch.need for patch in _FEED_PATCHES)),
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            patches=(
+                *_FEED_PATCHES,
+                *(
+                    Patch(names.CORE + name, "to answer the API server", "RPCs that a connector can register", is_optional=True)
+                    for name in ("kvferry_request_cache_update", "kvferry_read_cache")
+                ),
+            ),
+            start=f"{OURS}compat.cache_feed:start_feed",
+        ),
+        Part(Place.API_SERVER, CORE_CALLS, start=f"{OURS}server.hooks:start_cache_feed"),
+    ),
+)
+
+AUDITS = Feature(
+    OptionalFeature.AUDITS,
+    without="The instance's KV cannot be [audited](../operate/verify.md).",
+    needs=declare_needs(
+        "to audit KV",
+        {
+            names.MODEL_CONFIG: "architectures get_total_num_hidden_layers get_vocab_size",
+            "vllm.config:": "CacheConfig.use_replayssm SpeculativeConfig.num_speculative_tokens",
+            names.CACHES: "MLAAttentionSpec.cache_dtype_str",
+        },
+    ),
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            needs=(
+                *declare_needs("to audit KV", {names.REQUEST: "output_token_ids priority replay_start"}),
+                *declare_needs(
+                    "to describe the engine",
+                    {"vllm.config:": "ModelConfig.enforce_eager ParallelConfig.enable_expert_parallel"},
+                    is_optional=True,
+                ),
+            ),
+            patches=(
+                Patch(f"{names.POOL}reset_prefix_cache", "to release the blocks of audits", "a hook before every cache reset"),
+            ),
+            start=f"{OURS}audit.hooks:SchedulerHooks",
+        ),
+        Part(
+            Place.WORKER,
+            needs=declare_needs(
+                "to find a draft model's layers, and the tokens in a CPU's pages",
+                {
+                    names.WORKER_BASE: "model_runner.speculator.draft_attn_layer_names "
+                    "model_runner.drafter._draft_attn_layer_names",
+                    "vllm.model_executor.layers.attention.attention:": "Attention.impl.do_kv_cache_update",
+                },
+                is_optional=True,
+            ),
+            start=f"{OURS}audit.hooks:RankHooks",
+            guard=f"{OURS}audit.hooks:DecliningRank",
+        ),
+    ),
+)

@@ -1,0 +1,165 @@
+"""The features of the API server alone."""
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import Need
+from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.vllm.features import names
+from kvferry.workers.vllm.features.names import OURS, Place
+
+_HOOKS = f"{OURS}server.hooks:"
+_REQUIRES = (OptionalFeature.API_SERVER,)
+_GENERATE = f"{names.ASYNC_LLM}generate(prompt, sampling_params)"
+_REQUEST_HOOK = "a hook on each tokenized request"
+
+CORE_CALLS = declare_needs("to call each engine core", {names.CORE_CLIENT: "core_engines _call_utility_async(engine)"})
+
+
+def declare_flags(purpose: str, flags: str, since: str = "") -> tuple[Need, ...]:
+    """Declare flags of ``vllm serve``, whose module has moved."""
+    prefixes = [f"vllm.entrypoints.{package}.cli_args:FrontendArgs." for package in ("common", "launchers")]
+    return tuple(Need(" | ".join(prefix + flag for prefix in prefixes), purpose, since=since) for flag in flags.split())
+
+
+API_SERVER = Feature(
+    OptionalFeature.API_SERVER,
+    without="Routers see only which features you have left out, and not those that turn off later. They treat the instance as "
+    "one "
+    "without the plug-in. With several API servers, an abort or a lookup of a stored response reaches only one.",
+    parts=(
+        # The plug-in installs this patch itself, because it is the one that waits for the configuration.
+        Part(
+            Place.LAUNCHER,
+            patches=(
+                Patch(
+                    "vllm.entrypoints.launchers.app:init_entrypoints_middleware(args, app)",
+                    "to add middleware and routes behind the API key",
+                    "endpoint plug-ins that load without `VLLM_PLUGINS`",
+                ),
+            ),
+        ),
+        Part(
+            Place.API_SERVER,
+            needs=(
+                *declare_needs(
+                    "to make several API servers act as one",
+                    {
+                        names.ASYNC_LLM: "engine_core vllm_config",
+                        names.CORE_CLIENT: "client_count",
+                        f"{names.RESPONSES}serving:OpenAIServingResponses.": "enable_store response_store",
+                    },
+                ),
+                *declare_flags("to tell whether the server calls tools", "tool_server"),
+                *declare_needs(
+                    "to find the engine",
+                    {names.APP_STATE: "args engine_client openai_serving_responses server"},
+                    is_optional=True,
+                ),
+            ),
+        ),
+    ),
+)
+
+CLEAN_EXIT = Feature(
+    OptionalFeature.CLEAN_EXIT,
+    without="The API server may stay up after its engine has exited.",
+    requires=_REQUIRES,
+    parts=(
+        Part(
+            Place.API_SERVER,
+            needs=declare_needs("to notice that the engine has exited", {names.CORE_CLIENT: "ensure_alive"}),
+            patches=(
+                Patch(f"{names.CORE_CLIENT}_call_utility_async", "to fail calls to an engine that has exited", "a fix in vLLM"),
+            ),
+            start=f"{_HOOKS}start_clean_exit",
+        ),
+    ),
+)
+
+TOKENIZE_TIME = Feature(
+    OptionalFeature.TOKENIZE_TIME,
+    without="Routers cannot tell how much of the time to the first token goes into tokenizing.",
+    requires=_REQUIRES,
+    parts=(
+        Part(
+            Place.API_SERVER,
+            patches=(Patch(_GENERATE, "to time the tokenizer", _REQUEST_HOOK),),
+            start=f"{_HOOKS}start_tokenize_time",
+        ),
+    ),
+)
+
+LIVENESS = Feature(
+    OptionalFeature.LIVENESS,
+    without="`/health` succeeds although the engine is [hung](../deploy/kubernetes.md#hung-engines), so no probe restarts it.",
+    requires=_REQUIRES,
+    needs=declare_needs(
+        "to notice a hung engine", {"vllm.envs:": "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", names.CORE: "is_scheduler_paused"}
+    ),
+    parts=(Part(Place.API_SERVER, CORE_CALLS, start=f"{_HOOKS}start_liveness"),),
+)
+
+ADAPTER_RECEIPTS = Feature(
+    OptionalFeature.ADAPTER_RECEIPTS,
+    without="A router that restarts without a shared directory cannot learn from this instance which adapters routers have "
+    "loaded.",
+    requires=_REQUIRES,
+    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_adapter_receipts"),),
+)
+
+BATCH_SIZE = Feature(
+    OptionalFeature.BATCH_SIZE,
+    without="Routers estimate the size of the batch from the engine's metrics.",
+    requires=_REQUIRES,
+    needs=declare_needs(
+        "to describe the batch",
+        {
+            "vllm.config:SchedulerConfig.": "max_num_seqs max_num_active_seqs",
+            names.ASYNC_LLM: "output_processor",
+            names.CORE_CLIENT: "engine_ranks_managed",
+            names.OUTPUT_PROCESSOR: "request_states",
+            names.REQUEST_STATE: "detokenizer",
+            "vllm.v1.engine.detokenizer:": "IncrementalDetokenizer.num_output_tokens",
+        },
+    ),
+    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_batch_size"),),
+)
+
+BARE_PREFILLS = Feature(
+    OptionalFeature.BARE_PREFILLS,
+    without="vLLM detokenizes the [prefill response](../design/placement.md#the-prefill-request) that the router discards.",
+    requires=_REQUIRES,
+    needs=declare_needs(
+        "to skip a prefill's output",
+        {names.SAMPLING: "detokenize stop", f"{names.RESPONSES}protocol:ResponsesRequest.": "instructions tools tool_choice"},
+    ),
+    parts=(
+        Part(
+            Place.API_SERVER,
+            patches=(Patch(_GENERATE, "to skip a prefill's output", _REQUEST_HOOK),),
+            start=f"{_HOOKS}start_bare_prefills",
+        ),
+    ),
+)
+
+RENDERING = Feature(
+    OptionalFeature.RENDERING,
+    without="The router [estimates](../design/exact-routing.md) the cached prefixes of Messages and Responses requests.",
+    requires=_REQUIRES,
+    needs=(
+        *declare_needs(
+            "to give routers the tokens and the adapter of a request",
+            {
+                "vllm.entrypoints.scale_out.render.serving:ServingRender.render_": "completion_request chat_request "
+                "messages_request responses_request",
+                "vllm.entrypoints.scale_out.token_in_token_out.protocol:": "GenerateRequest.token_ids",
+                "vllm.entrypoints.openai.models.serving:": "OpenAIServingModels.lora_requests",
+            },
+        ),
+        *declare_needs(
+            "to find the handlers",
+            {names.APP_STATE: "serving_render openai_serving_chat openai_serving_models"},
+            is_optional=True,
+        ),
+    ),
+    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_rendering"),),
+)
