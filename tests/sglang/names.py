@@ -20,6 +20,8 @@ _PLAIN_PLACES = (
     *(Place.REGISTRATION, Place.ANY_USE, Place.BACKEND, Place.TOKENIZER),
     *(Place.HTTP_SERVER, Place.RESPONSES, Place.SCHEDULER, Place.DECODE),
 )
+# Tensors and futures have these attributes too, and the search cannot tell their uses apart. Only the check misses them.
+_AMBIGUOUS = ("device", "layout", "result")
 
 
 def read_sources():
@@ -70,4 +72,5 @@ def rename(identifiers):
     for case in _list_declared():
         if case.identifiers.intersection(identifiers):
             names.update(case.names)
-    return rename_name(SimpleNamespace(identifiers=identifiers, names=names), sources, list_uses(sources))
+    uses = [use for use in list_uses(sources) if use.name not in _AMBIGUOUS]
+    return rename_name(SimpleNamespace(identifiers=identifiers, names=names), sources, uses)
