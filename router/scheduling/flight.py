@@ -82,6 +82,9 @@ class Flight:
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
         self._tail_seconds = 0.0
+        self._separable_seconds = 0.0
+        self._received_seconds = 0.0
+        self._number = 0  # Among the requests of its profile.
         self._stream = Stream(0.0, is_awaited=self.demand.streams and not self.demand.aggregated)
         self._batch_at_start = self._measure_batch()
 
@@ -103,17 +106,20 @@ class Flight:
         if self._is_queued:
             self.decode.backlog.add_awaiting(1, self.num_tokens, self._distant_fraction)
         if self._is_separable():
+            self._separable_seconds = plan.compute
             self.prefill.backlog.total_separable_seconds += plan.compute
         if self.is_mirrored and not self.demand.aggregated:
             self.decode.backlog.mirrored_decode_at = now
         self._profile.num_requests += 1
+        self._number = self._profile.num_requests
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
         self._profile.stall_seconds.add(plan.compute**2, plan.compute)
         if plan.source:
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, now + plan.queue + plan.fetch)
         if self.prefill is not self.decode:
-            self.decode.backlog.total_received_seconds += self._predict_wire_seconds(self._num_sent)
+            self._received_seconds = self._predict_wire_seconds(self._num_sent)
+            self.decode.backlog.total_received_seconds += self._received_seconds
             end = now + plan.seconds + prediction.transfer
             self._transfer = self._network.open(self.pair.prefill, self.pair.decode, end - prediction.wire, end)
         self._note(Progress.DISPATCHED, now)
@@ -205,6 +211,21 @@ class Flight:
             self._learn_decode(now, output_tokens)
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
+        was_computed = output_tokens > 0 or Progress.PREFILL_DONE in self.times or Progress.FIRST_TOKEN in self.times
+        if not (was_computed or self.demand.only):
+            self._retract_work(now)
+
+    def _retract_work(self, now: float) -> None:
+        """Remove the work for which a refused or aborted request had no time, so that it changes no duty or pressure."""
+        seconds = self.prediction.plan.compute
+        unused_seconds = seconds - (now - self.times[Progress.DISPATCHED])
+        if not 0 < unused_seconds <= seconds:
+            return
+        fraction = unused_seconds / seconds
+        self.prefill.backlog.total_prefill_seconds -= unused_seconds
+        self.prefill.backlog.total_separable_seconds -= fraction * self._separable_seconds
+        self.decode.backlog.total_received_seconds -= fraction * self._received_seconds
+        self._profile.stall_seconds.retract(seconds**2, seconds, self._profile.num_requests - self._number)
 
     def _predict_distant_fraction(self) -> float:
         """Return the part of its wait for a remote prefill during which its decode instance can serve others in its place."""
@@ -296,7 +317,7 @@ class Flight:
             profile.handoff.add((1.0, self._num_sent), first - prefilled - self._tail_seconds)
         before = self._batch_at_start
         after = self._measure_batch()
-        stalled = after[2] - before[2]
+        stalled = max(0.0, after[2] - before[2])
         if output_tokens >= _MIN_TPOT_TOKENS and stalled < (now - first) / 2:
             features = 1.0, (before[0] + after[0]) / 2, (before[1] + after[1]) / 2
             profile.step.add(features, (now - first - stalled) / (output_tokens - 1))

@@ -141,9 +141,10 @@ class Split:
     def add(self, sample: Split, fade_seconds: float) -> None:
         self.seconds = self.seconds * math.exp(-sample.seconds / fade_seconds) + sample.seconds
         gain = sample.seconds / self.seconds
-        self.streams += gain * (sample.streams - self.streams)
-        self.nics += gain * (sample.nics - self.nics)
-        self.prefill += gain * (sample.prefill - self.prefill)
+        # A sample is negative if it retracts the work of a refused request.
+        self.streams = max(0.0, self.streams + gain * (sample.streams - self.streams))
+        self.nics = max(0.0, self.nics + gain * (sample.nics - self.nics))
+        self.prefill = max(0.0, self.prefill + gain * (sample.prefill - self.prefill))
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from operator import mul, truediv
 __all__ = ["LinearFit", "Ratio", "Samples"]
 
 _RETENTION = 0.995  # Per sample, which gives a memory of about 200 samples.
+_RATIO_RETENTION = 0.98
 _PRIOR_WEIGHT = 0.003  # The prior counts as this fraction of one sample.
 _NUM_EAGER_SAMPLES = 32
 _BATCH_SIZE = 16
@@ -28,8 +29,16 @@ class Ratio:
 
     def add(self, numerator: float, denominator: float = 1.0) -> None:
         if denominator > 0:
-            self._numerator = 0.98 * self._numerator + numerator
-            self._denominator = 0.98 * self._denominator + denominator
+            self._numerator = _RATIO_RETENTION * self._numerator + numerator
+            self._denominator = _RATIO_RETENTION * self._denominator + denominator
+            self.value = self._numerator / self._denominator
+
+    def retract(self, numerator: float, denominator: float, num_later: int) -> None:
+        """Remove a sample after which ``num_later`` others were added."""
+        weight = _RATIO_RETENTION**num_later
+        self._numerator = max(0.0, self._numerator - weight * numerator)
+        self._denominator = max(0.0, self._denominator - weight * denominator)
+        if self._denominator > 0:
             self.value = self._numerator / self._denominator
 
 

@@ -77,6 +77,20 @@ def test_cached_turn_passes_requests_that_wait_for_a_prefill_instance():
     assert set(controller.running) == {turn}
 
 
+@pytest.mark.parametrize("streams", [True, False])
+def test_refused_prompt_leaves_the_needs_as_they_were(streams):
+    scheduler = create_scheduler()
+    running = place(scheduler, Demand("m", engine=VLLM, prompt_tokens=1000, needs_handoff=True))
+    running.prefill_done(0.1)
+    profile = scheduler.get_profile(running.pair.decode)
+    stall_seconds = profile.stall_seconds.value
+    place(scheduler, Demand("m", engine=VLLM, prompt_tokens=10**6, streams=streams), 1.0).finish(1.02)
+    scheduler.pools.update(2.0)
+    needs = scheduler.pools.pools[0].needs
+    assert needs.load.prefill + needs.load.decode < 0.1
+    assert profile.stall_seconds.value == pytest.approx(stall_seconds)
+
+
 def count_decoding(num_instances, mean, stall_tolerance):
     records = list(create_scheduler(num_instances).registry.records.values())
     needs = Needs(mean=mean, recent=mean, is_known=True, stall_tolerance=stall_tolerance, sizes=dict.fromkeys(records, 1.0))
