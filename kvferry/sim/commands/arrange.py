@@ -11,6 +11,7 @@ from kvferry.sim.arrangements import CHUNK_SIZES, Arrangement, Kind, find_best
 from kvferry.sim.assumptions import list_assumptions
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.config import Dispatch, PlanConfig
+from kvferry.sim.estimate import resolve_shape
 from kvferry.sim.inputs import build_cluster, build_routing
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.results import Summary, summarize
@@ -21,6 +22,8 @@ from kvferry.sim.traffic import Traffic, load_traffic
 _TYPICAL_UTILIZATION = 0.85
 # One pool also follows a mix that changes, so another arrangement must be this much faster to be worth deploying.
 _MIN_ADVANTAGE = 1.05
+# Requests that arrive within this time and within the TTFT objective could all wait in a queue, at any rate.
+_MAX_BURST_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,13 @@ def _search(config: PlanConfig, spec: ClusterSpec, traffic: Traffic, num_instanc
     @cache
     def simulate(arrangement: Arrangement, rate: float) -> Summary:
         simulation = Simulation(arrangement.build_cluster(spec), arrangement.build_routing(routing))
-        summary = summarize(simulation.run(traffic.pace(rate), config.goodput), routing.objectives, simulation.gaps)
+        requests = traffic.pace(rate)
+        summary = summarize(simulation.run(requests, config.goodput), routing.objectives, simulation.gaps)
+        if summary.goodput >= config.goodput and requests[-1].seconds < min(config.ttft_objective, _MAX_BURST_SECONDS):
+            why = "the instances meet the objectives even if all arrive in one burst"
+            raise ConfigError(
+                f"{len(requests):,} requests are too few to find a sustained rate", why=why, hint="Raise --requests."
+            )
         verdict = "sustains" if summary.goodput >= config.goodput else "does not sustain"
         print_progress(f"{_name(arrangement)} {verdict} {rate:.3g} requests/s with {_list_flags(arrangement, config)}")
         return summary
@@ -135,4 +144,7 @@ def _find_warnings(
 ) -> Iterator[str]:
     if num_unused := num_gpus % config.gpus_per_instance:
         yield f"{num_unused} of the GPUs stay unused, because an instance takes {config.gpus_per_instance}."
+    num_heads = resolve_shape(config).heads
+    if num_heads % config.gpus_per_instance:
+        yield f"Tensor parallelism cannot divide {num_heads} attention heads among {config.gpus_per_instance} GPUs."
     yield from traffic.find_warnings(spec, chosen.rate if chosen else 0.0)

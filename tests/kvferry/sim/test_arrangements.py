@@ -67,6 +67,16 @@ def test_too_few_gpus_and_unreachable_objectives_are_explained(steady, capsys):
     assert "No arrangement reaches" in capsys.readouterr().out
 
 
+def test_requests_that_fit_into_one_burst_give_no_rate(capsys):
+    assert main(["sim", "--gpus=8", "--requests=20", "--system-tokens=0", "--user-tokens=50", "--output-tokens=20"]) == 2
+    assert "20 requests are too few" in capsys.readouterr().err
+
+
+def test_tensor_parallel_size_that_does_not_divide_the_heads_is_reported(steady, capsys):
+    main(["sim", "--gpus=3", "--gpus-per-instance=3", *steady, "--tpot-objective=1ms"])
+    assert "cannot divide 64 attention heads among 3 GPUs" in capsys.readouterr().out
+
+
 def test_shifting_traffic_alternates_two_mixes_that_load_the_instances_equally():
     config = PlanConfig(gpus=8, shift=100, user_tokens=16_000, output_tokens=32, turns=1)
     traffic = load_traffic(config, build_cluster(config, 2, 0, 0), 2)
