@@ -38,6 +38,8 @@ _MAX_PREFILL_SHORTFALL = 0.35
 # Until the lengths of responses are known, decode keeps this part of the pool, and this multiple of its need.
 _MIN_INITIAL_FRACTION = 1 / 5
 _INITIAL_RESERVE = 1.5
+# It gets back what it has given to prefill once its streams have grown so far that it has only this multiple.
+_MIN_INITIAL_RESERVE = 1.25
 # After this time, the other routers have made the same change, or will not.
 _AGREEMENT_SECONDS = 3.0
 _ROUNDING = 1e-6
@@ -91,7 +93,8 @@ class Roster:
     def _find_range(self, needs: Needs, num_instances: int) -> tuple[float, float]:
         """Return the sizes between which the mix of the load gives no reason for a change."""
         if not needs.is_known:
-            return 0.0, _find_max_initial_size(needs, num_instances)
+            min_size = min(_MIN_INITIAL_RESERVE * needs.current.num_instances, num_instances / 2)
+            return min_size, _find_max_initial_size(needs, num_instances)
         absorbed = _find_absorbed_fraction(needs, num_instances)
         share = _find_share(needs.mean, num_instances, absorbed)
         margin = _MARGIN_INSTANCES + _MARGIN_FRACTION * share if self._was_known else 0.0

@@ -9,7 +9,7 @@ from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.scheduling.duties.needs import Needs, Split
+from kvferry.router.scheduling.duties.needs import DecodeNeed, Limit, Needs, Split
 from kvferry.router.scheduling.duties.objective import StepEstimate
 from kvferry.router.scheduling.duties.roster import Roster
 from kvferry.router.scheduling.estimates.engines import Profile
@@ -95,6 +95,17 @@ def count_decoding(num_instances, mean, stall_tolerance):
     records = list(create_scheduler(num_instances).registry.records.values())
     needs = Needs(mean=mean, recent=mean, is_known=True, stall_tolerance=stall_tolerance, sizes=dict.fromkeys(records, 1.0))
     return list(Roster().assign(records, needs, 0.0).values()).count(Role.DECODE)
+
+
+def test_new_router_gives_instances_back_to_decode_as_the_first_streams_grow():
+    records = list(create_scheduler(20).registry.records.values())
+    needs = Needs(load=Split(prefill=19), sizes=dict.fromkeys(records, 1.0))
+    roster = Roster()
+    counts = []
+    for now, num_needed in enumerate((1.0, 6.0)):
+        needs.current = DecodeNeed(num_needed, Limit.KV)
+        counts.append(list(roster.assign(records, needs, now).values()).count(Role.DECODE))
+    assert counts == [4, 8]
 
 
 def test_overloaded_prefill_leaves_decode_room_for_what_it_delivers():
