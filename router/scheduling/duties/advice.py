@@ -26,7 +26,7 @@ def advise_split(records: Sequence[Record], needs: Needs) -> Advice | None:
     """Return the best split, or None unless the pool has both fixed roles, no others, and enough recent load."""
     prefills = [each for each in records if each.instance.role is Role.PREFILL]
     decodes = [each for each in records if each.instance.role is Role.DECODE]
-    mean = needs.mean
+    mean = needs.lasting  # Fixed roles cannot follow a shift.
     if not (prefills and decodes) or len(prefills) + len(decodes) < len(records):
         return None
     if not (needs.is_known and mean.seconds >= _MIN_SECONDS and mean.prefill and mean.decode):

@@ -37,6 +37,7 @@ _MAX_MEAN_SECONDS = 600.0
 _MIN_SHIFT = 0.3
 _SETTLING_FADES = 2
 _LOAD_SECONDS = 8.0
+_LASTING_SECONDS = 900.0
 _STALL_FADE_SECONDS = 3.0
 _MAX_STALLED_FRACTION = 0.7
 # A response should have the slack for this many prefills in a row.
@@ -164,6 +165,7 @@ class Needs:
         current: For the streams that run now.
         mean: Since the mix of the load last shifted. Idle time does not count.
         recent: The same, over the shortest time that single requests do not dominate.
+        lasting: Over the last quarter of an hour of load, whatever shifts it had.
         load: Over the last few seconds, including idle time.
         is_known: Enough responses have ended for ``mean`` to be meaningful.
         stall_tolerance: The part of a decoding instance's spare time that prefills can use within the TPOT objective.
@@ -173,6 +175,7 @@ class Needs:
 
     current: DecodeNeed = field(default=DecodeNeed(0.0, Limit.KV))
     mean: Split = field(default_factory=Split)
+    lasting: Split = field(default_factory=Split)
     recent: Split = field(default_factory=Split)
     load: Split = field(default_factory=Split)
     is_known: bool = False
@@ -225,6 +228,7 @@ class Needs:
             self.is_known = True
             self.mean = replace(self.load)
             self.recent = replace(self.load)
+            self.lasting = replace(self.load)
 
     def _has_warmed_up(self, profile: Profile) -> bool:
         """Return whether streams have had time to accumulate. Until then, decode seems to need too little."""
@@ -237,6 +241,7 @@ class Needs:
         recent_seconds = max(_RECENT_SECONDS, min(_MIN_RECENT_PREFILLS * stall_seconds / num_busy, _MAX_RECENT_SECONDS))
         self.mean.add(sample, min(recent_seconds * _MEAN_SECONDS / _RECENT_SECONDS, _MAX_MEAN_SECONDS))
         self.recent.add(sample, recent_seconds)
+        self.lasting.add(sample, _LASTING_SECONDS)
         fraction = self.mean.decode_fraction
         min_shift = max(_MIN_SHIFT * min(fraction, 1 - fraction), 1 / num_instances)
         if abs(self.recent.decode_fraction - fraction) > min_shift:
