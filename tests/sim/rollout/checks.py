@@ -46,6 +46,8 @@ def check_duty_move(world, connection):
     history = connection.history
     attempt = connection.attempt
     owners = history.list_owners()
+    # Without streaming, a target can generate a token and die before the router learns of it. The source then keeps the request.
+    owners = [each for each in owners if each.is_open] or owners
     if not (owners and "move" in connection.headers.get("x-kvferry-features", "")):
         return
     source = owners[-1].instance

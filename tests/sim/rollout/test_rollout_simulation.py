@@ -33,6 +33,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
 @pytest.mark.parametrize(
     "seed",
     [
+        pytest.param(767, id="a drain goes on after its target has died with unreported output"),
         pytest.param(1464, id="a failover precedes the news of a weight update"),
         pytest.param(2941, id="an instance leaves while a failover waits for its KV"),
         pytest.param(5223, id="a silent event arrives during a move"),
