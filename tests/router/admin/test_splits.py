@@ -36,6 +36,7 @@ def get_pools(router):
 def set_needs(router, model, *, prefill, decode, load=1.0):
     """Replace a pool's measured needs. The recent ones are ``load`` times the mean."""
     [needs] = [each.needs for each in get_pools(router).pools if each.model == model]
+    needs.mean = Split(streams=decode, prefill=prefill, seconds=60)
     needs.lasting = Split(streams=decode, prefill=prefill, seconds=60)
     needs.load = Split(streams=load * decode, prefill=load * prefill, seconds=8)
     needs.is_known = True
