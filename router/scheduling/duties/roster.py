@@ -142,7 +142,9 @@ def _find_share(mean: Split, num_instances: int, absorbed: float) -> float:
 
 def _find_max_initial_size(needs: Needs, num_instances: int) -> float:
     """Return the size that may decode before the lengths of responses are known. It gives way only to an overload of prefill."""
-    min_size = max(_MIN_INITIAL_FRACTION * num_instances, _INITIAL_RESERVE * needs.current.num_instances)
+    # The streams of a large pool vary less for its size, so it needs a smaller part in reserve.
+    reserve = min(_MIN_INITIAL_FRACTION * num_instances, math.sqrt(num_instances))
+    min_size = max(reserve, _INITIAL_RESERVE * needs.current.num_instances)
     return max(min_size, num_instances - needs.load.prefill)
 
 

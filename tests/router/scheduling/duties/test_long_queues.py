@@ -97,15 +97,16 @@ def count_decoding(num_instances, mean, stall_tolerance):
     return list(Roster().assign(records, needs, 0.0).values()).count(Role.DECODE)
 
 
-def test_new_router_gives_instances_back_to_decode_as_the_first_streams_grow():
-    records = list(create_scheduler(20).registry.records.values())
-    needs = Needs(load=Split(prefill=19), sizes=dict.fromkeys(records, 1.0))
+@pytest.mark.parametrize(("num_instances", "expected"), [(20, [4, 10]), (100, [10, 15])])
+def test_new_router_gives_instances_back_to_decode_as_the_first_streams_grow(num_instances, expected):
+    records = list(create_scheduler(num_instances).registry.records.values())
+    needs = Needs(load=Split(prefill=num_instances), sizes=dict.fromkeys(records, 1.0))
     roster = Roster()
     counts = []
-    for now, num_needed in enumerate((1.0, 6.0)):
+    for now, num_needed in enumerate((1.0, 12.0)):
         needs.current = DecodeNeed(num_needed, Limit.KV)
         counts.append(list(roster.assign(records, needs, now).values()).count(Role.DECODE))
-    assert counts == [4, 8]
+    assert counts == expected
 
 
 def test_overloaded_prefill_leaves_decode_room_for_what_it_delivers():
