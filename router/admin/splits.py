@@ -77,7 +77,7 @@ def _describe_split(pool: Pool, given_objective: float) -> pb.PoolSplit:
 
 
 def _describe_advice(pool: Pool, num_prefills: int, num_decodes: int) -> pb.SplitAdvice | None:
-    advice = advise_split(pool.records, pool.needs)
+    advice = advise_split(pool.records, pool.needs, prefills_on_decodes=pool.prefills_on_decodes)
     if advice is None:
         return None
     if advice.gain < _MIN_GAIN:

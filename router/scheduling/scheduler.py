@@ -47,7 +47,13 @@ class Scheduler:
         self._copies = RecentCopies()
         self._num_chosen = 0
         joint = policy if isinstance(policy, Joint) else Joint()
-        self.pools = Pools(registry, self.get_profile, tpot_objective=joint.tpot_objective, assigns_duties=joint.follows_duties)
+        self.pools = Pools(
+            registry,
+            self.get_profile,
+            tpot_objective=joint.tpot_objective,
+            assigns_duties=joint.follows_duties,
+            prefills_on_decodes=joint is policy and joint.prefills_on_decodes,
+        )
 
     def place(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> Flight | None:
         """Choose instances and count the request on them, or return None if none can serve it. Finish the flight afterwards."""

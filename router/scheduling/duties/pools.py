@@ -41,6 +41,7 @@ class Pool:
     Attributes:
         tpot_objective: In seconds. It is the operator's, or else derived from the model's step time.
         partial_models: The adapters and aliases that only some of its instances have.
+        prefills_on_decodes: Placement also uses instances with the fixed role of decode for prefills.
     """
 
     model: str
@@ -52,6 +53,7 @@ class Pool:
     step_estimate: StepEstimate = field(default_factory=StepEstimate)
     stranded: Stranded = field(default_factory=Stranded)
     partial_models: Container[str] = ()
+    prefills_on_decodes: bool = False
 
 
 class Pools:
@@ -62,7 +64,13 @@ class Pools:
     """
 
     def __init__(
-        self, registry: Registry, get_profile: Callable[[Instance], Profile], *, tpot_objective: float, assigns_duties: bool
+        self,
+        registry: Registry,
+        get_profile: Callable[[Instance], Profile],
+        *,
+        tpot_objective: float,
+        assigns_duties: bool,
+        prefills_on_decodes: bool,
     ) -> None:
         self.pools: list[Pool] = []
         self.changes: deque[DutyChange] = deque(maxlen=_MAX_CHANGES)
@@ -71,6 +79,7 @@ class Pools:
         self._get_profile = get_profile
         self._tpot_objective = tpot_objective
         self._assigns_duties = assigns_duties
+        self._prefills_on_decodes = prefills_on_decodes
         self._by_record: dict[Record, Pool] = {}
         self._updated_at = -math.inf
 
@@ -105,6 +114,7 @@ class Pools:
             steps = pool.step_estimate.update(profile, self._tpot_objective, seconds)
             pool.tpot_objective = steps.objective
             pool.needs.update(pool.records, profile, steps, seconds, now)
+            pool.prefills_on_decodes = self._prefills_on_decodes and instance.kv_format.engine == VLLM
             if self._assigns_duties and instance.kv_format.engine == VLLM:
                 assigned = self._assign(pool, now)
                 duties |= assigned

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from kvferry.router.scheduling.duties.advice import advise_split
+from kvferry.router.scheduling.duties.needs import Needs, Split
 from kvferry.sim.config import PlanConfig
 from kvferry.sim.inputs import build_cluster, build_routing
 from kvferry.sim.results import summarize
@@ -119,3 +120,14 @@ def test_fixed_pools_are_advised_the_split_that_suits_their_traffic(chats, rate,
     advice = advise_split(pool.records, pool.needs)
     assert (advice.num_prefills, advice.num_decodes) == (num_prefills, 8 - num_prefills)
     assert advice.gain > 1.2
+
+
+@pytest.mark.parametrize(("has_objective", "gain"), [(False, 2.0), (True, 1.0)])
+def test_advice_counts_the_prefills_that_decode_instances_take(has_objective, gain):
+    routing = replace(build_routing(CONFIG, "auto", 0), has_objective=has_objective)
+    pools = Simulation(build_cluster(CONFIG, 1, 15, 0), routing).scheduler.pools
+    pools.update(0.0)
+    [pool] = pools.pools
+    needs = Needs(lasting=Split(streams=13.4, prefill=2.0, seconds=60), is_known=True, stall_tolerance=0.99)
+    advice = advise_split(pool.records, needs, prefills_on_decodes=pool.prefills_on_decodes)
+    assert advice.gain == pytest.approx(gain, rel=0.02)
