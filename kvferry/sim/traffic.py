@@ -21,7 +21,7 @@ _MIN_REQUESTS = 2000
 _MAX_REQUESTS = 100_000
 # A run lasts at least this long, and this many responses in a row. Otherwise it ends before an overload has filled the queues.
 _MIN_SECONDS = 60.0
-_MIN_DURATIONS = 5
+_MIN_DURATIONS = 10
 _NUM_PHASES = 4
 _LONG_OUTPUTS = Chats(system_tokens=0, user_tokens=2048, output_tokens=3000, num_turns=1.0)
 
