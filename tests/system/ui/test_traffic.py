@@ -35,7 +35,7 @@ def test_overview_shows_what_clients_get_behind_a_password(browser, tmp_path):
         summary = ui.page.get_by_label("Summary")
         expect(ui.page.get_by_role("button", name="Admin")).to_be_visible()
         expect(summary).to_contain_text(re.compile(r"Failing.*problem.*20 in all.*80%.*Queued now3"))
-        expect(ui.row("Errors by cause", "429")).to_contain_text(re.compile(r"overloadedm--max-"))
+        expect(ui.row("Errors by cause", "overloaded")).to_contain_text(re.compile(r"overloadedm--max-"))
         ui.page.screenshot(path=tmp_path / "overview.png", full_page=True)
         ui.check_layout()
         ui.check_accessibility()
@@ -46,7 +46,7 @@ def test_overview_shows_what_clients_get_behind_a_password(browser, tmp_path):
         ui.page.get_by_label("Filter by tenant").select_option(label=f"acme ({ACME})")
         expect(summary).to_contain_text(re.compile(r"15 in all.*100%.*Queued now3"))
 
-        ui.row("Errors by cause", "429").get_by_role("link").click()
+        ui.row("Errors by cause", "overloaded").get_by_role("link").click()
         expect(ui.panel("Request details")).to_contain_text(re.compile(r"Retry.*Status429Limit--max-.*ModelmTenantacme"))
         ui.page.screenshot(path=tmp_path / "request.png")
         ui.check_layout()
