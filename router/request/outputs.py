@@ -1,4 +1,4 @@
-"""A request's output on its way from the task that reads from the engine to the task that writes to the client."""
+"""Passes the output of a request from the task that reads from the engine to the task that writes to the client."""
 
 from __future__ import annotations
 
