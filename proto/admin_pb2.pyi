@@ -354,7 +354,7 @@ class AuditPromptRequest(_message.Message):
     abort_after_seconds: _builtins.float
     """If set, abort the request after this time instead of auditing it."""
     report_coverage: _builtins.bool
-    """Fill in the response's `coverage`. Over HTTP, a router of release 4d4d3033 refuses this field and the later ones."""
+    """Fill in the response's `coverage`. Over HTTP, a router of release 0.4 refuses this field and the later ones."""
     keep_sketch: _builtins.bool
     """Serve the prompt on the one instance without auditing it. That instance keeps the sketch for a later call's `writer`."""
     max_output_tokens: _builtins.int

@@ -27,7 +27,7 @@ TEXTS = ["Grüße", ' "a"\n', None, None, None, "\\", " and", " end"]
 NUM_PROMPT_TOKENS = 13
 NUM_BEFORE_CUT = 6
 COMPUTATION = None
-if hasattr(protocol, "Computation"):  # 4d4d3033 has none.
+if hasattr(protocol, "Computation"):  # Release 0.4 has none.
     COMPUTATION = protocol.Computation("step-7", "adapter", "prompt", 8, {"temperature": 0.5}, {"tool parser": "hermes"})
 
 

@@ -169,7 +169,7 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
 def _read_coverage(answer: pb.AuditPromptResponse) -> pb.AuditCoverage:
     if answer.HasField("coverage") or answer.outcome == "untested":
         return answer.coverage
-    # Release 4d4d3033 has one threshold for everything, and does not say which pages it has left out.
+    # Release 0.4 has one threshold for everything, and does not say which pages it has left out.
     what = "copies with their sources (the router's earlier release sees only errors above 20%)"
     return pb.AuditCoverage(min_block_fault=0.2, min_page_fault=0.2, min_scale_fault=0.2, not_compared=[what])
 

@@ -31,7 +31,7 @@ class RouterCalls:
     """Each call opens a connection, and may thus reach another router. Every call may raise KvferryError.
 
     Attributes:
-        has_current_router: False once only routers of release 4d4d3033 have answered, which compare nothing exactly.
+        has_current_router: False once only routers of release 0.4 have answered, which compare nothing exactly.
     """
 
     def __init__(self, client: AdminClient) -> None:

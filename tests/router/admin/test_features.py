@@ -34,8 +34,8 @@ CASES = {
     "proxy drops both": ({"drops": ("requests", "responses")}, {*MOVES, "cache_feed"}, set(), "a proxy removes"),
     "proxy answers health checks": ({"announced": ""}, {*MOVES, "cache_feed"}, set(), "health checks"),
     "NIXL behind a proxy": ({"off": [NO_CONNECTOR], "announced": "", "drops": ("requests",)}, set(), {"failover"}, "connector"),
-    "release 4d4d3033": ({"off": None} | COUNTERS, set(), {"feature_report"}, "earlier release"),
-    "release fed1a3c": (NO_PLUGIN, set(), {"failover"}, "earlier release"),
+    "release 0.4": ({"off": None} | COUNTERS, set(), {"feature_report"}, "earlier release"),
+    "release 0.3": (NO_PLUGIN, set(), {"failover"}, "earlier release"),
     "malformed report": ({"off": [7]}, set(), {"feature_report"}, "a proxy"),
     "route fails": ({"off": 502}, set(), set(), ""),
 }

@@ -11,7 +11,7 @@ from kvferry.common.protocol.trails import Action, Feature, Output, Record
 from tests.sim.rollout.scheduler import EngineError
 
 HAS_PROOF = hasattr(Feature, "PROOF")
-"""False in a checkout of 4d4d3033. All instances then act as that release's, which shows that the simulation finds its faults."""
+"""False in a checkout of release 0.4. All instances then run that release, which shows that the simulation finds its faults."""
 
 if HAS_PROOF:
     from kvferry.workers.resume import computation
@@ -19,7 +19,7 @@ if HAS_PROOF:
 
 
 class Adapter:
-    """The plug-in of 4d4d3033, which continues any trail that fits."""
+    """The plug-in of release 0.4, which continues any trail that fits."""
 
     def __init__(self, server, instance):
         self._server = server

@@ -43,7 +43,7 @@ class Instance:
         self.role = _ROLES[slot[0]]
         self.decodes = self.role.decodes
         self.settings = settings
-        self.has_plugin = settings.release != "fed1a3c"
+        self.has_plugin = settings.release != "0.3"
         self.has_proof = HAS_PROOF and settings.release == "current"
         self.weights_name = settings.weights
         self.announced_weights = settings.weights

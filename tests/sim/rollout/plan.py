@@ -17,7 +17,7 @@ _HARMFUL = {
     "max_new_tokens": (25, 70),
 }
 _HARMLESS = {"context": (8192,), "num_servers": (1, 2, 3), "num_ranks": (1, 2)}
-_LEGACY = {"release": ("4d4d3033", "4d4d3033", "fed1a3c"), "drops_headers": (True,)}
+_LEGACY = {"release": ("0.4", "0.4", "0.3"), "drops_headers": (True,)}
 _FAULTS = ("kill", "hang", "freeze", "hang_and_die")
 _UPDATES = ("load_checkpoint", "stream_named_weights", "stream_unknown_weights", "replace_adapter", "unload_adapter")
 
@@ -29,7 +29,7 @@ class Settings:
     Attributes:
         adapter: The content of the adapter called ``lora``, or nothing if it is not loaded.
         template: The number of tokens that the chat template adds.
-        release: That of kvferry. 4d4d3033 records trails without computations, and fed1a3c has no trails.
+        release: That of kvferry. Release 0.4 records trails without computations, and release 0.3 has no trails.
         drops_headers: A proxy in front of the instance drops kvferry's headers.
         capacity: The tokens that fit into the KV cache of each rank.
     """
@@ -287,7 +287,7 @@ class _Drawing:
         """Mix in instances that prove nothing, because of their release or a proxy.
 
         Only announcements protect their requests, as the manual says. So the one harmful difference is a checkpoint that an
-        instance announces from its start, under a URL of its own. Images are left out because of a fault in 4d4d3033's plug-in,
+        instance announces from its start, under a URL of its own. Images are left out because of a fault in 0.4's plug-in,
         and server defaults because a router cannot see those of an engine without trails.
         """
         self._is_legacy = True

@@ -66,7 +66,7 @@ class VllmServer(Server):
         return connection.headers.get("x-request-id"), rank, connection.body.get("kv_transfer_params", {}).get("prompt_token_ids")
 
     def _admit(self, job):
-        """Send an image only once, with the first sample. If that has finished, 4d4d3033 still counts the image as sent."""
+        """Send an image only once, with the first sample. If that has finished, release 0.4 still counts the image as sent."""
         if not job.image:
             return
         if job.image not in self._sent_images and (
