@@ -66,7 +66,7 @@ Surrounding whitespace is ignored. So is case, except in names, paths and the su
 | `URL` | `router:8000`, `https://host/v1/` | The scheme defaults to `http`, and `/v1` is dropped. Credentials are refused. |
 | `HOST:PORT` | `node:7100`, `[::1]:7100`, `:7100` | An empty host means all IPv4 interfaces. gRPC also takes `unix:PATH`. |
 | `DIR`, `PATH` | `/var/cache/kv`, `~/kv` | `~` is expanded, also in variables. |
-| `NAME=...` | `acme=2GiB`, `acme = 10%` | An empty name stands for requests without a namespace. |
+| `NAME=...` | `acme=2GiB`, `acme = 10%` | An empty name stands for requests without a tenant. |
 | dtype | `bfloat16`, `bf16`, `fp16`, `half` | `float` is `float32`. |"""
 
 _COMMON = "[Configuration](../configuration.md) explains the value formats, and has the options of every command."
@@ -76,7 +76,7 @@ Routers and [sidecars](../operate/observability.md) serve `GET /metrics` in the 
 metrics with a `node` label from the sidecars in its directory.
 The metrics that the connector adds to vLLM's own `/metrics` are in [vllm.md](../start/vllm.md).
 
-A namespace is a secret salt, so the `namespace` and `tenant` labels hold 8 hex digits of its hash, or `none`."""
+A tenant's name is a secret salt, so the `namespace` and `tenant` labels hold 8 hex digits of its hash, or `none`."""
 
 _PATCHES = """\
 An engine's adapter is a core, which hands KV off and stores it, and the features below. `KVFERRY_FEATURES`

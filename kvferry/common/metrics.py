@@ -226,12 +226,12 @@ TABLE: tuple[Metric, ...] = (
         ("node", "tier", "event"),
         "Blocks written to, restored from, or found corrupt (event damaged) in the disk or object tier.",
     ),
-    Metric("namespace_blocks", Kind.GAUGE, ("node", "namespace"), "Pool blocks used by a namespace."),
+    Metric("namespace_blocks", Kind.GAUGE, ("node", "namespace"), "Pool blocks used by a tenant."),
     Metric(
         "namespace_sent_bytes",
         Kind.COUNTER,
         ("node", "namespace"),
-        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains.",
+        "KV bytes that a node sent for a tenant, in hand-offs, reads by peers and drains.",
     ),
     Metric("refusals", Kind.COUNTER, ("node", "port", "reason"), "Messages that a node rejected on its data or control port."),
     Metric(

@@ -61,7 +61,7 @@ PROCESS_VARIABLES = {
     "KVFERRY_DEVICE_PATH": "How each SGLang rank moves KV: staged (the default), rdma, nixl, or auto for the fastest. "
     "On GPUs, kvferry up, demo and bench apply it to both engines, and default to auto.",
     "KVFERRY_FEATURES": "The features of an engine's adapter: all (the default), core for none, or a list such as all,-audits.",
-    "KVFERRY_MOONCAKE_NAMESPACE": "The namespace of the Mooncake Store API, which must identify the model. It is required there.",
+    "KVFERRY_MOONCAKE_NAMESPACE": "The tenant of the Mooncake Store API, which must identify the model. It is required there.",
     "KVFERRY_MOONCAKE_OPTIONS": "A JSON object with further settings of the Mooncake Store API.",
     "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
     "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
@@ -135,7 +135,8 @@ def option(
         group: Heading under which the help lists the option.
         metavar: Placeholder for the value (for a list, one item). Inferred from the parser by default.
         choices: Allowed values of a str field.
-        aliases: Other flags for the option, such as ``--split-prefill``. The help lists them first.
+        aliases: Other flags for the option, such as ``--split-prefill``. The help lists them first, in this order.
+            They may include the field's own flag.
         positive: Refuse zero, as the value or as a list item.
         repeatable: Join the values of repeated flags with commas. Tuple fields always do.
         default_text: How the help shows the default, if not by its value.
@@ -342,7 +343,7 @@ def _resolve(field: dataclasses.Field[Any], hint: Any) -> Option:
     parser = parser or _PARSERS_BY_TYPE.get(hint, hint)
     inferred = f"{{{_to_text(choices)}}}" if choices else _METAVARS.get(parser, field.name.rsplit("_", 1)[-1].upper())
     metavar = declared["operand"] or declared["metavar"] or inferred
-    flags = (*declared["aliases"], _flag(field.name))
+    flags = tuple(dict.fromkeys([*declared["aliases"], _flag(field.name)]))
     variables = [declared["variable"]] if declared["variable"] else [flag[2:].replace("-", "_").upper() for flag in flags]
     return Option(
         name=field.name,

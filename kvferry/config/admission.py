@@ -56,7 +56,7 @@ class AdmissionOptions(MtlsOptions):
     )
     tenant_weight: tuple[Bandwidth, ...] = _admission_option(
         (),
-        "Relative weight of a namespace (acme=3) in the router's queue. Other namespaces have weight 1.",
+        "Relative weight of a tenant (acme=3) in the router's queue. Other tenants have weight 1.",
         lambda text: tuple(map(Bandwidth.parse, values.name_list(text))),
         metavar="NAME=WEIGHT",
     )

@@ -185,15 +185,15 @@ verify_option = partial(
 quota_option = partial(
     tenants_option,
     (),
-    "Limit a namespace to a size (acme=2GiB) or percentage (acme=10%) of each pool, and to the same fraction of the disk tier. "
-    "At its limit, a namespace evicts its own blocks.",
+    "Limit a tenant to a size (acme=2GiB) or percentage (acme=10%) of each pool, and to the same fraction of the disk tier. "
+    "At its limit, a tenant evicts its own blocks.",
     lambda text: tuple(map(Quota.parse, name_list(text))),
     metavar="NAME=LIMIT",
 )
 bandwidth_option = partial(
     tenants_option,
     (),
-    "Relative weight of a namespace (acme=3) when several compete for the link to a peer. Other namespaces have weight 1.",
+    "Relative weight of a tenant (acme=3) when several compete for the link to a peer. Other tenants have weight 1.",
     lambda text: tuple(map(Bandwidth.parse, name_list(text))),
     metavar="NAME=WEIGHT",
 )
@@ -242,7 +242,7 @@ def tenant_warnings(quotas: Sequence[Quota], weights: Sequence[Bandwidth]) -> It
     """Warn about probable mistakes in per-namespace settings. Namespaces are secret salts, so the messages omit them."""
     for flag, entries in (("--quota", quotas), ("--bandwidth", weights)):
         if len({entry.namespace for entry in entries}) < len(set(entries)):
-            yield f"{flag} has several values for one namespace; the last one applies"
+            yield f"{flag} has several values for one tenant; the last one applies"
     for quota in quotas:
         if 0 < quota.bytes <= 100:
             yield f"--quota reads {quota.bytes} as bytes; did you mean {quota.bytes}% or {quota.bytes}GiB?"

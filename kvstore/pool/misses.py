@@ -23,7 +23,7 @@ _EVICTION_DETAILS = {
     Removal.NEEDED: "the pool was full",
     Removal.EXPIRED: "unused for longer than the TTL",
     Removal.ASKED: "an operator requested the eviction",
-    Removal.QUOTA: "the namespace reached its quota",
+    Removal.QUOTA: "the tenant reached its quota",
 }
 # The cause of a cache miss is stored as bytes. _CAUSE packs an index into _REASONS, an index into _DETAILS and a timestamp. A
 # detail text that is not in _DETAILS is appended.

@@ -65,7 +65,7 @@ class Principal:
         if self.tenant is None:
             return requested
         if requested.name not in ("", self.tenant):
-            raise AccessError(403, "the API key does not permit the requested namespace")
+            raise AccessError(403, "the API key does not permit the requested tenant")
         if requested.salt and not self.tenant:  # Unless it is hashed, a lone salt selects the namespace of that name.
             return Tenant("", derive_namespace("", requested.salt))
         return Tenant(self.tenant, requested.salt)

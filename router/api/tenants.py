@@ -67,7 +67,7 @@ class Tenant:
         if _VALID_VLLM_SALT.fullmatch(derived):
             return derived
         if self.salt:
-            what = "cache_salt: cannot be combined with a namespace of more than 87 characters"
+            what = "cache_salt: cannot be combined with a tenant name of more than 87 characters"
             raise InvalidRequestError(what, why="vLLM limits the combined salt to 128 characters", field="cache_salt")
         return derived[derived.rindex("~") :]
 

@@ -80,7 +80,7 @@ _ACTIONS = {
     "namespaces": _Action(
         NamespacesConfig,
         namespaces.run,
-        "Show usage, hits and misses per namespace.",
+        "Show usage, hits and misses per tenant.",
         ("namespaces", "namespaces --node decode-0"),
     ),
 }

@@ -71,9 +71,9 @@ def _show_misses(console: Console, response: pb.ExplainRequestResponse) -> None:
 
 
 def _show(console: Console, lookup: pb.CacheLookup) -> None:
-    namespace = f" in namespace {lookup.tenant!r}" if lookup.tenant else ""
+    tenant = f" for tenant {lookup.tenant!r}" if lookup.tenant else ""
     console.print(lookup.request_id)
-    console.print(f"{lookup.stage} at {lookup.instance}{namespace}, {ago(lookup.age_seconds)} ago:")
+    console.print(f"{lookup.stage} at {lookup.instance}{tenant}, {ago(lookup.age_seconds)} ago:")
     table = new_table("blocks", "tokens", "outcome")
     for part in lookup.parts:
         first = part.first_block
@@ -84,4 +84,4 @@ def _show(console: Console, lookup: pb.CacheLookup) -> None:
         table.add_row(f"{first}-{end - 1}" if part.num_blocks > 1 else str(first), tokens, outcome)
     console.print(table)
     if lookup.not_compared:
-        console.print(f"Could not search other namespaces and models: {lookup.not_compared}")
+        console.print(f"Could not search other tenants and models: {lookup.not_compared}")

@@ -81,7 +81,7 @@ def _list(config: NodesConfig, key: str, limit: int) -> int:
 
 
 def _show_prefixes(found: Mapping[str, pb.ListPrefixesResponse]) -> None:
-    table = new_table("key", "node", "blocks", "size", "hits", "last used", "pin", "namespace", right=("blocks", "size", "hits"))
+    table = new_table("key", "node", "blocks", "size", "hits", "last used", "pin", "tenant", right=("blocks", "size", "hits"))
     console = new_console()
     rows = [prefix for each in found.values() for prefix in each.prefixes]
     for prefix in sorted(rows, key=lambda each: (_is_on_disk(each), each.idle_seconds)):

@@ -25,7 +25,7 @@ def run(config: NamespacesConfig) -> int:
     if config.json:
         print(json.dumps([_to_json(each) for each in tenants], indent=2))
     else:
-        table = new_table("namespace", "label", *_NUMERIC_COLUMNS, "miss reasons", right=_NUMERIC_COLUMNS)
+        table = new_table("tenant", "label", *_NUMERIC_COLUMNS, "miss reasons", right=_NUMERIC_COLUMNS)
         for each in tenants:
             misses = Counter(dict(each.misses))
             reasons = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in misses.most_common())

@@ -71,7 +71,7 @@ class StatesConfig(NodesConfig):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class NamespacesConfig(NodesConfig):
-    """Show each namespace's block usage, cache hits and miss reasons."""
+    """Show each tenant's block usage, cache hits and miss reasons."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -143,10 +143,10 @@ class EraseConfig(NodesConfig):
         parse_exact_name,
         variable="ERASE_TENANT",
         group=_SCOPE,
-        aliases=("--namespace",),
+        aliases=("--tenant", "--namespace"),
     )
     no_tenant: bool = option(
-        False, "Erase the default namespace and all blocks whose tenant is unknown.", variable="ERASE_NO_TENANT", group=_SCOPE
+        False, "Erase the default tenant and all blocks whose tenant is unknown.", variable="ERASE_NO_TENANT", group=_SCOPE
     )
     model: str = option(
         "", "Erase the KV of the weights now served under this name.", parse_name, variable="ERASE_MODEL", group=_SCOPE

@@ -255,7 +255,7 @@ def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequen
         operation.notes.append(f"Kept {_format_blocks(unattributed)} whose weights their files do not identify.")
     elif unattributed.total():
         operation.notes.append(
-            f"Kept {_format_blocks(unattributed)} without a tenant: of the default namespace, of an earlier release, or of "
+            f"Kept {_format_blocks(unattributed)} without a tenant: of requests that named none, of an earlier release, or of "
             "SGLang's HiCache. `kvferry blocks erase --no-tenant` erases them."
         )
     served = {pool.worker.fingerprint.digest() for _, pool in list_pools(members) if pool.worker}

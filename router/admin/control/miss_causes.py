@@ -44,7 +44,7 @@ def guesses(
     ours = asked.fingerprint
     size = asked.layout.block_tokens
     found = [
-        Guess(MissReason.NAMESPACE, f"stored in namespace {other!r}", other, ours, size)
+        Guess(MissReason.NAMESPACE, f"stored for tenant {other!r}", other, ours, size)
         for other in sorted(set(namespaces) - {namespace})
     ]
     for worker in workers:

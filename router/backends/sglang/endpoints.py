@@ -93,7 +93,7 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[list[Mapping[str,
     if salt and path in SCORING_PATHS:
         why = "SGLang has no cache_salt for it"
         hint = "Use /generate with token_ids_logprob."
-        raise InvalidRequestError(f"{path} does not support namespaces", why=why, hint=hint, field="cache_salt")
+        raise InvalidRequestError(f"{path} does not support tenants", why=why, hint=hint, field="cache_salt")
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
     divided = samples.split(path, body)

@@ -165,11 +165,11 @@ def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
 def _check_salt(path: str, salt: str) -> None:
     if salt and path in _UNSALTED_PATHS:
         why = "vLLM has no cache_salt for it"
-        hint = "Send it without a namespace or salt, and with an API key that is not confined to a tenant."
-        raise InvalidRequestError(f"{path} does not support namespaces", why=why, hint=hint, field="cache_salt")
+        hint = "Send it without a tenant or salt, and with an API key that is not confined to a tenant."
+        raise InvalidRequestError(f"{path} does not support tenants", why=why, hint=hint, field="cache_salt")
 
 
 def _check_owner(tenant: str, response_id: str, field: str) -> None:
     if not response_ids.is_owner(tenant, response_id):
-        hint = "A response is visible only in the namespace that created it."
+        hint = "A response is visible only to the tenant that created it."
         raise NotFoundError(f"{field}: the response {response_id[:200]!r} does not exist", hint=hint, field=field)

@@ -32,7 +32,7 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     if not web.WebSocketResponse().can_prepare(exchange.request).ok:
         raise InvalidRequestError(f"{PATH} requires a WebSocket connection")
     if exchange.parse_tenant(None, None).name:
-        raise InvalidRequestError(f"{PATH} does not support namespaces", why="vLLM has no cache_salt for it")
+        raise InvalidRequestError(f"{PATH} does not support tenants", why="vLLM has no cache_salt for it")
     headers = _filter_handshake(exchange.headers)
     model = backend.resolve_model(exchange.request.query.get("model", ""))
     failures = Failures()
