@@ -1,8 +1,9 @@
-"""Generate configuration.md, metrics.md, patches.md and commands/ in docs/reference/ from the definitions in the code."""
+"""Generate the pages on commands, configuration, metrics and patches from the definitions in the code."""
 
 from __future__ import annotations
 
 import argparse
+import posixpath
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -69,7 +70,7 @@ Surrounding whitespace is ignored. So is case, except in names, paths and the su
 | `NAME=...` | `acme=2GiB`, `acme = 10%` | An empty name stands for requests without a tenant. |
 | dtype | `bfloat16`, `bf16`, `fp16`, `half` | `float` is `float32`. |"""
 
-_COMMON = "[Configuration](../configuration.md) explains the value formats, and has the options of every command."
+_COMMON = "[Configuration]({link}) explains the value formats, and has the options of every command."
 
 _METRICS = """\
 Routers and [sidecars](../operate/observability.md) serve `GET /metrics` in the Prometheus text format. The router collects the
@@ -91,6 +92,19 @@ _MIN_SHARED_OPTIONS = 3
 _FIRST_PAGES = ("daemon", "router", "up")
 """These commands are described first, so that shared options have their tables there."""
 
+_USER_BENCHMARKS = ("turns", "reuse", "vllm", "sglang", "collective")
+"""These measure a user's own model or fabric. The other benchmarks are described for contributors, on ``_COMPONENT_PAGE``."""
+
+_COMPONENT_PAGE = "contributing/benchmarks/commands.md"
+
+
+class _Section(NamedTuple):
+    """The place of a command's option table. ``page`` is a path under docs/."""
+
+    command: str
+    page: str
+    anchor: str
+
 
 class _Command(NamedTuple):
     """A command or subcommand. ``examples`` are whole command lines."""
@@ -102,7 +116,24 @@ class _Command(NamedTuple):
 
     @property
     def page(self) -> str:
-        return self.name.split()[0]
+        """The path under docs/ of the page that describes this command."""
+        parent, _, subcommand = self.name.partition(" ")
+        if parent == "bench" and subcommand not in _USER_BENCHMARKS:
+            return _COMPONENT_PAGE
+        return _page_of(parent)
+
+    @property
+    def is_subcommand(self) -> bool:
+        return " " in self.name
+
+
+def _page_of(command: str) -> str:
+    return f"reference/commands/{command}.md"
+
+
+def _link(page: str, target: str) -> str:
+    """Return the relative link from ``page`` to ``target``, which are both paths under docs/."""
+    return posixpath.relpath(target, posixpath.dirname(page))
 
 
 def _commands() -> Iterator[_Command]:
@@ -156,26 +187,28 @@ def configuration_page() -> Iterator[str]:
 
 
 def command_pages() -> dict[str, list[str]]:
-    """Return the paragraphs of each top-level command's page, which has a section for each of its subcommands."""
-    pages: dict[str, list[str]] = {}
-    tables: dict[str, set[tuple[str, str, str]]] = {}
+    """Return the paragraphs of each command's page by its path under docs/. A page has a section for each subcommand."""
+    pages = {_page_of(name): [f"# kvferry {name}", _NOTICE] for name in (*_FIRST_PAGES, *cli._COMMANDS)}
+    bench_page = _page_of("bench")
+    pages[bench_page].append(f"The benchmarks of single components have [their own page]({_link(bench_page, _COMPONENT_PAGE)}).")
+    # This page is last, so that no page of the manual refers to it for shared options.
+    pages[_COMPONENT_PAGE] = ["# Commands of the component benchmarks", _NOTICE]
+    tables: dict[_Section, set[tuple[str, str, str]]] = {}
     commands = list(_commands())
-    for page in dict.fromkeys([*_FIRST_PAGES, *cli._COMMANDS]):
+    for page, paragraphs in pages.items():
         own = [command for command in commands if command.page == page]
-        pages[page] = [f"# kvferry {page}", _NOTICE]
-        if links := [f"[{each.name.split()[1]}]({_anchor(f'kvferry {each.name}')})" for each in own if each.name != page]:
-            pages[page].append(f"Subcommands: {', '.join(links)}.")
+        if links := [f"[{each.name.split()[1]}]({_anchor(f'kvferry {each.name}')})" for each in own if each.is_subcommand]:
+            paragraphs.append(f"Subcommands: {', '.join(links)}.")
         for command in own:
-            pages[page] += _describe(command, tables)
-        pages[page].append(_COMMON)
+            paragraphs.extend(_describe(command, tables))
+        paragraphs.append(_COMMON.format(link=_link(page, "reference/configuration.md")))
     return pages
 
 
-def _describe(command: _Command, tables: dict[str, set[tuple[str, str, str]]]) -> Iterator[str]:
-    """Yield a command's paragraphs. ``tables`` has the rows of earlier tables by the link to them, and gains this command's."""
-    is_section = command.name != command.page
-    level = "###" if is_section else "##"
-    if is_section:
+def _describe(command: _Command, tables: dict[_Section, set[tuple[str, str, str]]]) -> Iterator[str]:
+    """Yield a command's paragraphs. ``tables`` has the rows of earlier tables by their place, and gains this command's."""
+    level = "###" if command.is_subcommand else "##"
+    if command.is_subcommand:
         yield f"## kvferry {command.name}"
     yield description_of(command.config).replace("``", "`")
     yield "\n".join(["```sh", *command.examples, "```"])
@@ -187,14 +220,15 @@ def _describe(command: _Command, tables: dict[str, set[tuple[str, str, str]]]) -
         title = group[0].upper() + group[1:]
         rows = {_option_row(option): option for option in options if option.name not in common}
         while tables:
-            link = max(tables, key=lambda each: len(tables[each] & rows.keys()))
-            shared = [row for row in rows if row in tables[link]]
+            section = max(tables, key=lambda each: len(tables[each] & rows.keys()))
+            shared = [row for row in rows if row in tables[section]]
             if len(shared) < _MIN_SHARED_OPTIONS:
                 break
+            link = f"[`kvferry {section.command}`]({_link(command.page, section.page)}{section.anchor})"
             references.append(f"- {title}, as for {link}: {_code(rows.pop(row).label for row in shared)}")
         if rows:
-            anchor = _anchor(f"kvferry {command.name}" if is_section else title)
-            tables.setdefault(f"[`kvferry {command.name}`]({command.page}.md{anchor})", set()).update(rows)
+            anchor = _anchor(f"kvferry {command.name}" if command.is_subcommand else title)
+            tables.setdefault(_Section(command.name, command.page, anchor), set()).update(rows)
             yield from (f"{level} {title}", _option_table(rows.values()))
     if references:
         yield from (f"{level} Shared options", "\n".join(references))
@@ -273,10 +307,13 @@ def main(argv: Sequence[str] | None = None, directory: Path = Path(__file__).par
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="fail if a page is out of date, and write nothing")
     check = parser.parse_args(argv).check
-    pages: dict[str, Iterable[str]] = {"configuration.md": configuration_page(), "metrics.md": metrics_page()}
-    pages["patches.md"] = patches_page()
-    pages |= {f"commands/{name}.md": paragraphs for name, paragraphs in command_pages().items()}
-    texts = {directory / "reference" / name: "\n\n".join(paragraphs) + "\n" for name, paragraphs in pages.items()}
+    pages: dict[str, Iterable[str]] = {
+        "reference/configuration.md": configuration_page(),
+        "reference/metrics.md": metrics_page(),
+        "reference/patches.md": patches_page(),
+        **command_pages(),
+    }
+    texts = {directory / name: "\n\n".join(paragraphs) + "\n" for name, paragraphs in pages.items()}
     stale = [path for path, text in texts.items() if not path.exists() or path.read_text(encoding="utf-8") != text]
     orphans = sorted(set((directory / "reference/commands").glob("*.md")) - texts.keys())
     if check:

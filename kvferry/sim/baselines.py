@@ -1,4 +1,4 @@
-"""Round robin, and our reimplementations of other routers' placement rules. docs/reference/benchmarks.md lists their sources.
+"""Round robin, and our reimplementations of other routers' placement rules. See docs/contributing/benchmarks/placement.md.
 
 They see the same prefix hits as kvferry's policies. Their parameters are the best that we found on the tuning workloads.
 """

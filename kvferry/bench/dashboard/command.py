@@ -1,4 +1,4 @@
-"""``kvferry bench dashboard``: first paint, update size and router CPU time. docs/reference/benchmarks.md has the method."""
+"""``kvferry bench dashboard``: first paint, update size and router CPU time. See docs/contributing/benchmarks/router.md."""
 
 from __future__ import annotations
 

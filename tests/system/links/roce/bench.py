@@ -1,4 +1,4 @@
-"""Measures link monitoring on soft-RoCE. docs/design/benchmarks.md has the method."""
+"""Measures link monitoring on soft-RoCE. docs/contributing/benchmarks/network.md has the method."""
 
 import argparse
 import asyncio
