@@ -17,9 +17,10 @@ test-cuda-sglang: setup-sglang $(CUDA_STANDIN) ## run SGLang's hand-offs, moves 
 test-gpu: require-gpus ## run real-engine tests on two NVIDIA GPUs, with vLLM's synchronization check; has not run yet
 	$(MAKE) setup .venv-gpu-vllm/.ready .venv-gpu-sglang/.ready
 	.venv-gpu-vllm/bin/kvferry doctor --gpu
-	KVFERRY_TEST_GPU=1 KVFERRY_VLLM_PYTHON='$(CURDIR)/.venv-gpu-vllm/bin/python' $(PYTEST) tests/vllm/test_gpu_path.py $(ARGS)
+	KVFERRY_TEST_GPU=1 KVFERRY_VLLM_PYTHON='$(CURDIR)/.venv-gpu-vllm/bin/python' $(PYTEST) tests/vllm/handoff/test_gpu_path.py $(ARGS)
 	KVFERRY_TEST_GPU=1 KVFERRY_SGLANG_PYTHON='$(CURDIR)/.venv-gpu-sglang/bin/python' tests/sglang/run \
-		$(PYTEST) --timeout=900 -m sglang_ci tests/sglang/test_pair.py tests/sglang/test_load.py tests/sglang/test_routes.py $(ARGS)
+		$(PYTEST) --timeout=900 -m sglang_ci \
+		$(addprefix tests/sglang/,handoff/test_pair.py router/test_load.py router/test_routes.py) $(ARGS)
 
 require-gpus:
 	@found=$$(nvidia-smi --list-gpus 2>/dev/null | grep -c '^GPU' || true); [ "$$found" -ge 2 ] || \
@@ -33,7 +34,7 @@ GPU_ENGINE.sglang = sglang==$(SGLANG)
 	@touch $@
 
 bench-gpu: setup-vllm ## measure the connector's time on vLLM's engine thread, on an emulated GPU
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_device $(ARGS)
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_device $(ARGS)
 
 bench-descriptors: setup ## count the DMA descriptors of a store copy and of a staging copy; needs no GPU
 	$(BIN)/python -m tests.workers.vllm.store.bench_descriptors $(ARGS)
@@ -54,13 +55,13 @@ $(CUDA_STANDIN): $(wildcard tests/system/cuda/standin/*) $(CUDA_VENV)/.ready
 	echo 'const char* nvmlErrorString() { return "there is no NVML"; }' | $(CXX) -x c -shared -fPIC -Wl,-soname,libnvidia-ml.so.1 - -o $(@D)/libnvidia-ml.so.1
 
 bench-steps: setup-vllm ## compare the CPU time of a decode step with kvferry and with NIXL, on real vLLM
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_steps $(ARGS)
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_steps $(ARGS)
 
 bench-drain: setup-vllm ## measure how long a real vLLM with long streams takes to drain
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_drain $(ARGS)
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_drain $(ARGS)
 
 bench-audit-steps: setup $(CUDA_STANDIN) ## measure how long an audit of 100k tokens at TP8 delays an engine step; needs no GPU
 	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' $(CUDA_VENV)/bin/python -m tests.system.cuda.bench_audit $(ARGS)
 
 bench-audit: setup-vllm ## measure what the continuous audit costs on real vLLM
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_audit $(ARGS)
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_audit $(ARGS)

@@ -1,4 +1,4 @@
-"""Describes the formats in which a real vLLM hands off and stores each cache family. tests/vllm/test_gpu_caches.py checks them.
+"""Describes the formats in which a real vLLM hands off and stores each cache family. tests/vllm/cache checks them.
 
 Run with the path of vLLM's Python, it records those of the latest release. See snapshots.py.
 """
@@ -29,7 +29,7 @@ def describe(engines):
 
 
 if __name__ == "__main__":
-    from tests.vllm.test_gpu_caches import allocate_with
+    from tests.vllm.cache.gpu_allocation import allocate_with
 
     with tempfile.TemporaryDirectory() as folder:
         snapshots.save("vllm_caches", describe(allocate_with(sys.argv[1], Path(folder))))

@@ -4,8 +4,8 @@ import json
 
 from aiohttp import web
 
+from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import FakeVllm
-from tests.router.backends.sglang.test_backend import FakeSglang
 
 
 class AdapterEngine:

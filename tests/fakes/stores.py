@@ -1,8 +1,11 @@
 """Real sidecars behind a real router. Their ranks only attach, and fake vLLM servers take the requests."""
 
+import asyncio
 import contextlib
+import json
 from dataclasses import replace
 
+from kvferry.cli import blocks
 from kvferry.config import DaemonConfig
 from kvferry.control import Acquire, FindBlocks, OpenRank, Seal
 from kvferry.keys import block_keys
@@ -108,3 +111,8 @@ async def store_fleet(folder, **options):
         await server.start()
         stack.push_async_callback(server.stop, 0)
         yield fleet
+
+
+async def run_blocks(capsys, *arguments):
+    assert await asyncio.to_thread(blocks.run, [*arguments, "--json"]) == 0, capsys.readouterr()
+    return json.loads(capsys.readouterr().out)

@@ -4,7 +4,7 @@ import asyncio
 
 from kvferry.common.protocol.links import AvoidedRail, ProbeOrder, ReportLinks
 from kvferry.proto.codec import links
-from tests.kvstore.daemon.test_sidecar import cluster_in, hand_off
+from tests.kvstore.daemon.cluster import cluster_in, hand_off
 from tests.rdma.hosts import railed_hosts, resources
 from tests.support.daemons import Daemon, eventually
 

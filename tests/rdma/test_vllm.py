@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemons import Daemon, directory_server, eventually
-from tests.vllm.engines import ENVIRONMENT, Engine, Pair
+from tests.vllm.support.engines import ENVIRONMENT, Engine, Pair
 
 PYTHON = os.environ.get("KVFERRY_VLLM_PYTHON", "")
 LENGTHS = (2, 32, 33, 200, 300)
@@ -28,7 +28,7 @@ pytestmark = [
 async def test_tokens_equal_those_of_a_single_engine_in_both_directions(tmp_path, hosts, monkeypatch):
     from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 
-    monkeypatch.setattr("tests.vllm.engines.START_SECONDS", 1200)
+    monkeypatch.setattr("tests.vllm.support.engines.START_SECONDS", 1200)
     if os.environ.get("RDMA_VM") == "uml":
         monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{Path(__file__).with_name('guest')}:{ENVIRONMENT['PYTHONPATH']}")
         monkeypatch.setitem(ENVIRONMENT, "PYTHONMALLOC", "malloc")
@@ -44,7 +44,14 @@ async def test_tokens_equal_those_of_a_single_engine_in_both_directions(tmp_path
             stack.push_async_callback(sidecar.close)
             options = {"socket_dir": str(sidecar.socket_dir), "device_path": "rdma", "staging_bytes": "4MiB"}
             engine = Engine(
-                PYTHON, model, sidecar, "kv_both", BLOCK_TOKENS, as_on_gpu=True, gpu_module="tests.vllm.on_memfds", **options
+                PYTHON,
+                model,
+                sidecar,
+                "kv_both",
+                BLOCK_TOKENS,
+                as_on_gpu=True,
+                gpu_module="tests.vllm.support.plugins.on_memfds",
+                **options,
             )
             stack.push_async_callback(engine.kill)
             sidecars[host] = sidecar

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 from kvferry.types import Role
 from tests.fakes.cluster import serving, stream_events
+from tests.fakes.discovery import Fleet
 from tests.fakes.node import FakeNode, Hub
 from tests.fakes.tokenizer import EOS_TEXT, tiny_tokenizer
 
@@ -76,3 +78,9 @@ def loop_runner(model_dir: Path, hub: Hub, nodes: list[FakeNode], tokenizer: Any
             yield lambda *arguments: runner.run(ask(cluster, *arguments))
         finally:
             runner.run(context.__aexit__(None, None, None))
+
+
+@pytest.fixture
+async def fleet(model_dir, hub):
+    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False) as cluster:
+        yield Fleet(cluster, stack, model_dir, hub)

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 
 from kvferry.proto.codec.admin import METHODS
+from tests.fakes.sglang import serve_pair
 from tests.fakes.vllm import vllm_cluster
-from tests.router.backends.sglang.test_backend import serve_pair
 
 FIELDS = (
     *("model", "request_id", "rid", "user", "cache_salt", "kv_namespace", "previous_response_id", "lora_path", "extra_key"),

@@ -22,7 +22,7 @@ from kvferry.security import Credentials, credentials, reloading
 from kvferry.security.authority import Authority
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import free_port
-from tests.router.admin.test_api import KEY, QUERY, TOKENS, admin_api
+from tests.router.admin.api_rig import KEY, QUERY, TOKENS, admin_api
 from tests.support.daemons import LAYOUT
 
 LONGER = [*TOKENS, *[9] * LAYOUT.block_tokens]

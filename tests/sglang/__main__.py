@@ -1,15 +1,15 @@
 """``python -m tests.sglang COMMAND ...`` runs ``kvferry up`` or ``kvferry bench`` with SGLang on the CPU.
 
-The command ``sim`` runs :mod:`tests.sim.sglang`, and ``bench-audit`` runs :mod:`tests.sglang.bench_audit`.
+The command ``sim`` runs :mod:`tests.sim.sglang`, and ``bench-audit`` runs :mod:`tests.sglang.bench.bench_audit`.
 """
 
 import os
 import shlex
 import sys
 
-from tests.sglang.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
+from tests.sglang.support.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
 
-MODULES = {"sim": "tests.sim.sglang", "bench-audit": "tests.sglang.bench_audit"}
+MODULES = {"sim": "tests.sim.sglang", "bench-audit": "tests.sglang.bench.bench_audit"}
 HICACHE_ARGUMENTS = ("--hicache-ratio=2", "--hicache-io-backend=direct", "--hicache-mem-layout=page_first_direct")
 
 if module := MODULES.get("".join(sys.argv[1:2])):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from tests.fakes.verify import ADMIN_KEY
-from tests.sglang.checks import PAGE_BYTES, PROMPTS, read_tokens
-from tests.sglang.servers import AGENT_FLAGS, PYTHON, Servers
+from tests.sglang.support.checks import PAGE_BYTES, PROMPTS, read_tokens
+from tests.sglang.support.servers import AGENT_FLAGS, PYTHON, Servers
 from tests.support.tiny_models import add_tool_calls, tiny_llama
-from tests.vllm.models import tiny_moe
+from tests.vllm.support.models import tiny_moe
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -13,7 +13,6 @@ from kvferry.common.options import parse
 from kvferry.config import RouterConfig
 from kvferry.errors import OverloadedError
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from tests.sim.test_vllm_backend import simulate  # noqa: F401
 from tests.sim.vllm_world import STEP_SECONDS
 
 _ids = itertools.count()
@@ -50,7 +49,7 @@ def flood(world, count, interval=0.001, **request):
 
 
 @pytest.fixture
-def run(simulate):  # noqa: F811
+def run(simulate):
     def start(scenario, *flags):
         async def main(world):
             for num_chunks in (2, 4, 8, 16, 40) * 6:  # Trains the estimates.

@@ -7,16 +7,6 @@ from random import Random
 import pytest
 
 from kvferry.errors import KvferryError, Reason
-from tests.sim import vllm_world
-
-
-@pytest.fixture
-def simulate(caplog):
-    def run(scenario, **shape):
-        vllm_world.simulate(scenario, **shape)
-        assert not [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-
-    return run
 
 
 @pytest.mark.parametrize("requires_key", [False, True])

@@ -1,5 +1,6 @@
-"""Finds processes by their command lines."""
+"""Finds processes by their command lines, and counts the open descriptors of this one."""
 
+import os
 from pathlib import Path
 
 
@@ -26,3 +27,7 @@ def get_parent(pid):
 def list_descendants(pid):
     children = [each for each in find_processes("") if get_parent(each) == pid]
     return [each for child in children for each in (child, *list_descendants(child))]
+
+
+def descriptors() -> int:
+    return len(os.listdir("/proc/self/fd"))  # noqa: PTH208

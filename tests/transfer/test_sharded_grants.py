@@ -1,5 +1,6 @@
 """Several tensor- and pipeline-parallel ranks fill one grant, on every path."""
 
+# ruff: noqa: F811 - pytest passes the imported fixtures as arguments
 from dataclasses import replace
 
 import numpy as np
@@ -10,10 +11,8 @@ from kvferry.handoff import PagesReady
 from kvferry.layout import FUSED, DType, Layout
 from kvferry.transfer.grants import GrantState
 from tests.transfer.ferry_rig import PATIENCE, POLICIES
-from tests.transfer.test_verified_transfers import path, rig  # noqa: F401
+from tests.transfer.path_fixtures import path, rig  # noqa: F401
 from tests.transfer.transports.transport_rig import wait_until
-
-# ruff: noqa: F811 (imported fixtures)
 
 UNIFORM = (8, 8, 8)
 MIXED = (8, 3, 8)

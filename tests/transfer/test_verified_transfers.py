@@ -1,13 +1,12 @@
 """Hand-offs whose pages are compared with what was sent, on every path."""
 
+# ruff: noqa: F811 - pytest passes the imported fixtures as arguments
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from pathlib import Path as FilePath
 
 import pytest
 
@@ -24,22 +23,9 @@ from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.types import BlockId, Path
 from tests.transfer.cut_proxy import CutProxy
-from tests.transfer.devices import RDMA
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, Source, Target, send, spans_by_layer
+from tests.transfer.path_fixtures import path, rig  # noqa: F401
 from tests.transfer.transports.transport_rig import wait_until
-
-
-@pytest.fixture(params=[Path.SHM, *RDMA, Path.TCP], ids=lambda path: path.value)
-def path(request: pytest.FixtureRequest) -> Path:
-    value: Path = request.param
-    return value
-
-
-@pytest.fixture
-def rig(tmp_path: FilePath) -> Iterator[Rig]:
-    made = Rig(tmp_path)
-    yield made
-    made.close()
 
 
 def arrived(source: Source, target: Target, grant: Grant) -> Handoff:

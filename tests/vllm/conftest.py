@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
 import torch
 
 from tests.support.tiny_models import tiny_llama, tiny_qwen3
-from tests.vllm.engines import Pair, pair
-
-PYTHON = os.environ.get("KVFERRY_VLLM_PYTHON", "")
-OTHER_PYTHON = os.environ.get("KVFERRY_OTHER_VLLM_PYTHON", "")
-"""The last release with a wheel for CPUs, for tests with two versions."""
-IS_OFFICIAL = any(Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-on-cpu.pth"))
-"""Whether ``PYTHON`` has vLLM's CUDA wheel, with the plug-in in ``official``."""
-HAS_CHECKSUMS = any(Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm/distributed/kv_transfer/kv_checksum"))
-"""Whether ``PYTHON`` has a vLLM with ``enable_kv_checksum``."""
-
+from tests.vllm.support.engines import Pair, pair
+from tests.vllm.support.installed import OTHER_PYTHON, PYTHON
 
 PAIRS = {"llama": (tiny_llama, False), "qwen3": (tiny_qwen3, False), "llama as on a GPU": (tiny_llama, True)}
 

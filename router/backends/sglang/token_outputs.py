@@ -1,6 +1,7 @@
 """Refuses the per-token outputs that a prefill and a decode instance cannot produce as one server would. Pure.
 
-:mod:`prefill_output` completes the others. ``tests/sglang/test_token_outputs.py`` fails if SGLang has one that neither handles.
+:mod:`prefill_output` completes the others. ``tests/sglang/request/test_token_outputs.py`` fails if SGLang has one that
+neither handles.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ def start_process(*command, original=asyncio.create_subprocess_exec, **options):
     python, _, _, module, *arguments = command
     if not module.endswith("_server"):
         return original(*command, **options)
-    imports = "tests.sglang.imports" if "sglang" in module else "tests.vllm.imports"
+    imports = "tests.sglang.support.imports" if "sglang" in module else "tests.vllm.support.launchers.imports"
     return original(
         Preloaded(python, imports, late=LATE), "-m", "tests.kvferry.bench.forked_turns", module, *arguments, **options
     )
@@ -49,9 +49,9 @@ def serve(module):
         os.environ["KVFERRY_TEST_SHORT_ATTENTION"] = "1"
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = tempfile.mkdtemp()
         values.ValueClass = values.get_value_class()  # The imports chose it before that variable was set.
-        runpy.run_module("tests.sglang.launch_server", run_name="__main__")
+        runpy.run_module("tests.sglang.support.launch_server", run_name="__main__")
     else:
-        from tests.vllm.forking import fork_workers
+        from tests.vllm.support.launchers.forking import fork_workers
 
         fork_workers()
         record_trails()

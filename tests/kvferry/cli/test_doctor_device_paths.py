@@ -21,7 +21,6 @@ from kvferry.config import DoctorConfig
 from kvferry.errors import ProtocolError
 from kvferry.types import DevicePath
 from tests.kvferry.cli import scripted_rank
-from tests.kvferry.cli.test_doctor_pair import machine  # noqa: F401 (a fixture)
 
 
 def make_outcomes(*results, engine=Engine.VLLM):
@@ -85,7 +84,7 @@ def script(monkeypatch):
 
 
 @pytest.fixture
-def meet(machine):  # noqa: F811
+def meet(machine):
     """Run two doctors, and return the rows of each by name. The second one must have ``--peer``."""
 
     def meet(*devices):

@@ -19,47 +19,12 @@ from kvferry.cli.checks import pair
 from kvferry.cli.checks.peer_protocol import Talk, meet
 from kvferry.cli.checks.row import CheckState, Row
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
-from kvferry.transfer.verbs.connection import QueueAddress
-from kvferry.transfer.verbs.device import Gid, Port, discover
+from kvferry.transfer.verbs.device import Port, discover
 from tests.fakes.closed_port import reserve_closed_port
+from tests.kvferry.cli.fake_rdma import FakeTrial
 from tests.transfer.verbs.rdma_machine import add_device
 
 SECONDS = 30.0
-
-
-class FakeAdapter:
-    def __init__(self, port: Port) -> None:
-        self.port = port
-
-    def close(self) -> None:
-        pass
-
-
-class FakeTrial:
-    """Between devices that work."""
-
-    def __init__(self, adapter: FakeAdapter, gid: Gid) -> None:
-        self.port = adapter.port
-        self.address = QueueAddress(7, 0, gid.raw, 0, 4096, 16)
-
-    def connect(self, peer: QueueAddress) -> tuple[int, int]:
-        return 1 << 40, peer.qp_number
-
-    def write_and_read(self, landing: int, key: int) -> None:
-        assert (landing, key) == (1 << 40, 7)
-
-    def close(self) -> None:
-        pass
-
-
-@pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Both hosts, without devices until some are added."""
-    monkeypatch.setattr(pair, "discover", lambda: discover(tmp_path))
-    monkeypatch.setattr(pair, "Adapter", FakeAdapter)
-    monkeypatch.setattr(pair, "Trial", FakeTrial)
-    monkeypatch.setattr(pair, "_MIN_SAMPLE_SECONDS", 0.0)
-    return tmp_path
 
 
 def add(machine: Path, *devices: str) -> None:

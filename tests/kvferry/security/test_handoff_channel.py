@@ -18,7 +18,7 @@ from kvferry.transfer.exchange.channel import encode_frames
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.protocol.sockets import parse_host_port, read_frame
 from kvferry.transfer.protocol.wire import StartTls, encode
-from tests.kvstore.daemon.test_sidecar import call, cluster_in, hand_off
+from tests.kvstore.daemon.cluster import call, cluster_in, hand_off
 from tests.support.daemons import eventually
 
 SECONDS = 30

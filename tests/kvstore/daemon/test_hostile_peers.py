@@ -11,29 +11,22 @@ import mmap
 import os
 import socket
 import struct
-from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path as FilePath
-from random import Random
 
 import numpy as np
 import pytest
 
-from kvferry.config import PathPolicy
 from kvferry.errors import Reason
 from kvferry.handoff import Grant
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.native.status import Status
 from kvferry.node import Port, Refusal
 from kvferry.transfer.plan import extents
-from kvferry.transfer.protocol.wire import HEAD_BYTES, Identity, Refuse, encode
-from kvferry.types import Epoch, GrantId, OwnerId, Path, Role
-from tests.support.daemons import Daemon, LocalDaemon, Worker, directory_server, worker_info
-from tests.transfer.hand_made import WHOLE, Writer
+from kvferry.transfer.protocol.wire import HEAD_BYTES, Refuse, encode
+from kvferry.types import Epoch, GrantId, OwnerId, Path
+from tests.kvstore.daemon.refusals import Scene, all_is_counted, scene
+from tests.transfer.hand_made import WHOLE
 from tests.transfer.native.native_rig import NOTE, WRITE, command
-from tests.transfer.transports.target_rig import address
 
 SEEDS = range(1, 4)
 TOKENS = 8
@@ -43,46 +36,6 @@ REFUSED: dict[Status, Reason | Refusal] = {
     Status.OUT_OF_RANGE: Refusal.OUTSIDE_MEMORY,
 }
 PATHS = (Path.TCP, Path.SHM)
-
-
-@dataclass
-class Scene:
-    """``sent``: what was sent wrongly, by port and the reason for which it has to be refused."""
-
-    target: Daemon
-    source: LocalDaemon
-    sender: Worker
-    receiver: Worker
-    directory: EmbeddedDirectory
-    random: Random
-    sent: Counter[tuple[Port, str]] = field(default_factory=Counter)
-
-    def wrong(self, port: Port, reason: Reason | Refusal) -> None:
-        self.sent[port, reason.value] += 1
-
-    def peer(self, path: Path) -> Writer:
-        assert self.target.info is not None
-        identity = Identity(address("hostile"), self.receiver.layout, worker_info().fingerprint)
-        return Writer(self.target.info, path, identity)
-
-
-@asynccontextmanager
-async def scene(folder: FilePath, seed: int) -> AsyncIterator[Scene]:
-    listing = folder / "directory.sock"
-    async with directory_server(listing) as directory:
-        target = Daemon("d", folder, f"unix:{listing}")
-        source = LocalDaemon("p", folder, f"unix:{listing}", PathPolicy.AUTO, 64 << 10)
-        await source.start()
-        try:
-            await target.ready(directory)
-            async with (
-                Worker(target.socket_dir, worker_info()) as receiver,
-                Worker(source.socket_dir, worker_info(Role.PREFILL)) as sender,
-            ):
-                yield Scene(target, source, sender, receiver, directory, Random(seed))
-        finally:
-            await source.close()
-            await target.close()
 
 
 def greeting(world: Scene, path: Path) -> None:
@@ -213,14 +166,3 @@ async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePa
         assert await receiver.await_grant(ticket) == ticket.grant.blocks
         assert np.array_equal(receiver.tokens(ticket.grant.blocks, TOKENS), sender.tokens(blocks, TOKENS))
         assert "Traceback" not in target.log.read_text()
-
-
-async def all_is_counted(world: Scene) -> None:
-    """What a link broke off with is known half a second later."""
-    seen: dict[tuple[Port, str], int] = {}
-    for _ in range(100):
-        seen = {(each.port, each.reason): each.count for each in (await world.target.status()).refusals}
-        if seen == world.sent:
-            return
-        await asyncio.sleep(0.05)
-    assert seen == world.sent

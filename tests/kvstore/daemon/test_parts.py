@@ -33,7 +33,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo
 from kvferry.transfer.native import Doorbell
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, RequestId
-from tests.kvstore.daemon.tiers.test_restorer import WORKER
+from tests.kvstore.daemon.small_node import WORKER
 
 NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", DataEndpoint("h", "/d", "t:1"), None)
 

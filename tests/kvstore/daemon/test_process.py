@@ -21,7 +21,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.proto.codec import rpc
 from kvferry.types import Role
-from tests.kvstore.daemon.membership.test_draining import daemons
+from tests.kvstore.daemon.local_sidecars import daemons
 from tests.support.daemons import ROOT, Daemon, Worker, directory_server, eventually, is_alive, worker_info
 from tests.support.redis_server import RedisServer
 

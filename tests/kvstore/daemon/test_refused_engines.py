@@ -18,7 +18,7 @@ from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.types import Role
 from kvferry.workers.session.attachment import request_pool
 from tests.fakes.cluster import serving
-from tests.kvstore.daemon.test_sidecar import cluster_in
+from tests.kvstore.daemon.cluster import cluster_in
 from tests.support.daemons import LAYOUT, Worker, eventually, worker_info
 
 REASON = "the sidecar d refused its engine: the pool cannot hold the engine's blocks"

@@ -28,9 +28,9 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import rpc
 from kvferry.router.main import DirectoryService
 from kvferry.types import NodeAddress
+from tests.kvstore.directory.announcements import node
+from tests.kvstore.directory.oracle import digest, located
 from tests.kvstore.directory.redis_rig import ClusterRig, Rig, SentinelRig, SingleRig
-from tests.kvstore.directory.test_directory import node
-from tests.kvstore.directory.test_placements import digest, located
 
 RIGS: dict[str, Callable[[Path, ExitStack], Rig]] = {
     "redis": SingleRig,

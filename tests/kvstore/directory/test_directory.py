@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,26 +17,16 @@ from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, OverloadedError, PeerUnavailableError
-from kvferry.handoff import DataEndpoint
-from kvferry.keys import BlockKey, Fingerprint
+from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, redis_link
 from kvferry.kvstore.directory import embedded as directory_module
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.kvstore.directory.placements import InventoryReport, Replica
 from kvferry.kvstore.directory.redis_link import Script
 from kvferry.kvstore.redis_directory import RedisDirectory
-from kvferry.layout import DType, Layout
-from kvferry.node import NodeInfo, WorkerInfo
-from kvferry.types import Incarnation, NodeAddress, NodeId, Role
+from kvferry.types import Role
+from tests.kvstore.directory.announcements import WORKER, node, until
 from tests.support.redis_server import RedisServer
-
-LAYOUT = Layout(layers=2, tensors=2, heads=1, head_dim=4, dtype=DType.FLOAT32, block_tokens=4, blocks=9)
-WORKER = WorkerInfo(Role.BOTH, "127.0.0.1:9", "tiny", "/models/tiny", 128, LAYOUT, Fingerprint("llama", "r1", "float32"))
-
-
-def node(name: str, incarnation: str = "00000000000000aa", worker: WorkerInfo | None = WORKER) -> NodeInfo:
-    address = NodeAddress(NodeId(name), Incarnation(incarnation))
-    return NodeInfo(address, "127.0.0.1:1", DataEndpoint("host", "/run/data.sock", "127.0.0.1:2"), worker)
 
 
 @pytest.fixture
@@ -47,12 +37,6 @@ def redis_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Re
     server = RedisServer(tmp_path)
     yield server
     server.kill()
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for what another process does; the test's own timeout bounds it."""
-    while not await condition():  # noqa: ASYNC110 - nothing in this process could set an event
-        await asyncio.sleep(0.02)
 
 
 async def is_up(directory: Directory) -> bool:

@@ -13,30 +13,13 @@ from kvferry.kvstore.directory import EmbeddedDirectory, InventoryDigest, Invent
 from kvferry.kvstore.directory import placements as placements_module
 from kvferry.kvstore.directory.placements import Placements
 from kvferry.types import Incarnation, NodeAddress, NodeId
-from tests.kvstore.directory.test_directory import node
+from tests.kvstore.directory.announcements import node
+from tests.kvstore.directory.oracle import digest, located
 
 KEYS = block_keys(Namespace(""), Fingerprint("m", "r", "float32"), 1, range(12))
 NODES = [NodeAddress(NodeId(name), Incarnation(f"{life:016x}")) for name in "ab" for life in range(2)]
 
 some_keys = st.lists(st.sampled_from(KEYS), max_size=12, unique=True)
-
-
-def located(stored: dict[NodeAddress, set[BlockKey]], chain: list[BlockKey]) -> set[Replica]:
-    found = set()
-    for address, keys in stored.items():
-        blocks = 0
-        while blocks < len(chain) and chain[blocks] in keys:
-            blocks += 1
-        if blocks:
-            found.add(Replica(address, blocks))
-    return found
-
-
-def digest(keys: set[BlockKey]) -> InventoryDigest:
-    xor = 0
-    for key in keys:
-        xor ^= int.from_bytes(key[:4], "little")
-    return InventoryDigest(len(keys), xor)
 
 
 class PlacementsMachine(RuleBasedStateMachine):

@@ -13,8 +13,8 @@ import pytest
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.directory import InventoryReport, Replica, redis_link
 from kvferry.kvstore.redis_directory import RedisDirectory
+from tests.kvstore.directory.announcements import node, until
 from tests.kvstore.directory.redis_rig import SingleRig
-from tests.kvstore.directory.test_directory import node, until
 
 NODE = node("a")
 KEY = b"k" * 16

@@ -24,8 +24,8 @@ from kvferry.kvstore.directory import redis_placements as redis_placements_modul
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.types import NodeAddress, OwnerId
+from tests.kvstore.directory.announcements import node
 from tests.kvstore.directory.redis_rig import ClusterRig, Rig, SentinelRig, SingleRig
-from tests.kvstore.directory.test_directory import node
 
 CHAINS = [block_keys(Namespace(str(name)), Fingerprint("m", "r", "float32"), 1, range(40)) for name in range(30)]
 POOL_BLOCKS = 400

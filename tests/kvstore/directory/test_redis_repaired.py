@@ -20,8 +20,8 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.node import NodeInfo
 from kvferry.types import OwnerId
+from tests.kvstore.directory.announcements import node
 from tests.kvstore.directory.redis_rig import Process, SingleRig
-from tests.kvstore.directory.test_directory import node
 
 OLD, SHARED, NEW = (block_keys(Namespace(name), Fingerprint("m", "r", "float32"), 1, range(20)) for name in "abc")
 STEP = 0.5

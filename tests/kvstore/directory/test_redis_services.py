@@ -23,8 +23,8 @@ from kvferry.router.shared.state import Position
 from kvferry.router.shared.stores import open_store
 from kvferry.router.shared.topics import Change
 from tests.fakes.cluster import eventually
+from tests.kvstore.directory.announcements import node
 from tests.kvstore.directory.redis_rig import Process, SingleRig
-from tests.kvstore.directory.test_directory import node
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)"

@@ -16,40 +16,13 @@ import pytest
 import xxhash
 
 from kvferry.errors import ConfigError
-from kvferry.keys import BlockKey, Fingerprint
+from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
-from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
-from kvferry.kvstore.disk.records import Record, describe
+from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
 from kvferry.transfer import native
 from kvferry.types import BlockId
-
-LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4, blocks=8)
-FINGERPRINT = Fingerprint("tiny", "r1", "float32")
-SLOTS = 6
-
-
-def opened(folder: Path, layout: Layout = LAYOUT, fingerprint: Fingerprint = FINGERPRINT, slots: int = SLOTS) -> DiskFiles:
-    return DiskFiles(folder, describe(layout, fingerprint), layout.block_bytes, slots * (4096 + 64))
-
-
-def content(seed: int, files: DiskFiles, slots: int = SLOTS) -> Bytes:
-    buffer = SlotBuffer(LAYOUT, files.slot_bytes, slots)
-    buffer.memory[:] = np.random.default_rng(seed).integers(0, 256, len(buffer.memory), dtype=np.uint8)
-    return buffer.memory
-
-
-def record(files: DiskFiles, memory: Bytes, place: int, slot: int, turn: int = 1) -> Record:
-    return Record(slot, BlockKey(bytes([slot + 1]) * 16), None, files.checksum(memory, place), turn)
-
-
-def stored(folder: Path, slots: Sequence[int], seed: int = 1) -> Bytes:
-    """Write random blocks to ``slots``, in this order; what they are."""
-    files = opened(folder)
-    memory = content(seed, files)
-    files.write(memory, [(place, record(files, memory, place, slot)) for place, slot in enumerate(slots)])
-    files.close()
-    return memory
+from tests.kvstore.disk.block_files import FINGERPRINT, LAYOUT, SLOTS, content, opened, stored
 
 
 def test_space_is_preallocated_so_that_later_writes_cannot_fail(tmp_path: Path) -> None:
@@ -128,7 +101,7 @@ def test_a_writer_that_is_killed_leaves_whole_blocks_or_none(tmp_path: Path) -> 
 import sys
 sys.path.insert(0, {str(Path(__file__).parents[3])!r})
 from pathlib import Path
-from tests.kvstore.disk.test_files import SLOTS, content, opened, record
+from tests.kvstore.disk.block_files import SLOTS, content, opened, record
 files = opened(Path({str(tmp_path)!r}))
 contents = [content(seed, files) for seed in range(2)]
 for turn in range(1 << 30):

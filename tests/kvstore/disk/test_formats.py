@@ -19,7 +19,7 @@ from kvferry.kvstore.disk.files import Bytes, DiskFolder
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.disk.records import Record, describe, read_records
 from kvferry.kvstore.disk.stripes import StripedFiles
-from tests.kvstore.disk.test_files import FINGERPRINT, LAYOUT, stored
+from tests.kvstore.disk.block_files import FINGERPRINT, LAYOUT, stored
 
 
 def open_format(directories: Sequence[Path], revision: str, slots: int = 8) -> closing[StripedFiles]:

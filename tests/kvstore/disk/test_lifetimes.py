@@ -3,7 +3,7 @@
 from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.pool.journal import Stored
-from tests.kvstore.eviction.test_adaptive import generate_sessions, make_keys
+from tests.kvstore.eviction.sessions import generate_sessions, make_keys
 
 NUM_SLOTS = 100
 TENANT = 7

@@ -1,58 +1,26 @@
 """The adaptive policy on generated sessions whose best strategy is known. The pool's state machine checks its safety."""
 
-import random
 from collections import Counter
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from kvferry.bench.eviction.replay import pool_hits
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.reuse.workload import draw_workload
 from kvferry.common.protocol.tail_keys import mark_tail
-from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 from kvferry.kvstore.pool import BlockPool
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import Eviction
-
-NUM_BLOCKS = 400
+from tests.kvstore.eviction.sessions import NUM_BLOCKS, count_hits, generate_sessions, make_keys, serve
 
 
 @pytest.fixture(autouse=True)
 def without_predictions(monkeypatch):
     """They would take most of the time in pools this small, and have their own tests."""
     monkeypatch.setattr("kvferry.kvstore.pool.prediction.HitPredictor.add_sampled", lambda *_: None)
-
-
-def make_keys(name, length):
-    return tuple(BlockKey(f"{name}/{place}".encode().ljust(16)) for place in range(length))
-
-
-def generate_sessions(seed, start, seconds, lasting, once):
-    """One session starts per second. Those of ``lasting`` blocks return three times after about 12 s, and others never do."""
-    rng = random.Random(seed)
-    trace = []
-    for number in range(seconds):
-        now = start + number + rng.random()
-        length = lasting if rng.random() < 0.3 else once
-        for turn in range(4 if length == lasting else 1):
-            trace.append(TraceRequest(now, make_keys(f"{seed}.{number}", length + turn)))
-            now += rng.uniform(10, 14)
-    return trace
-
-
-def count_hits(trace, eviction, num_blocks=NUM_BLOCKS):
-    return pool_hits(sorted(trace, key=lambda request: request.seconds), num_blocks, policy_of(eviction, num_blocks, 0))
-
-
-def serve(pool, keys, now, owner="r", after=None, **options):
-    acquired = pool.acquire(owner, keys, len(keys), None, now, **options)
-    pool.seal(owner, acquired.blocks, keys, after)
-    pool.release(owner)
-    return acquired.cached_blocks
 
 
 def test_adaptive_eviction_keeps_the_sessions_that_will_return():

@@ -10,16 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
+from kvferry.keys import BlockKey
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, build_trailer, folder_of, is_intact
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored
-from kvferry.layout import DType, Layout
+from kvferry.layout import DType
 from kvferry.types import OwnerId
-
-MODEL = Fingerprint("m", "r", "float32")
-CHAINS = [block_keys(Namespace(name), MODEL, 1, range(3 * RUN_BLOCKS + 2)) for name in ("a", "b")]
-LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4)
+from tests.kvstore.objects.chains import CHAINS, LAYOUT, MODEL
 
 
 class BacklogMachine(RuleBasedStateMachine):

@@ -1,13 +1,12 @@
 """Operations on one prefix do the same work in a small pool and in one with long unrelated prefixes."""
 
-import sys
-
 import pytest
 
 from kvferry.control import ListPrompts
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.pool import BlockPool, prediction, prompts
 from kvferry.types import Pin
+from tests.kvstore.pool.line_counts import count_lines
 
 
 def chain(name, num_blocks):
@@ -36,22 +35,6 @@ OPERATIONS = {
     "stored_prompts": (lambda pool: pool.stored_prompts({b"end1", b"end2"}), (tuple(KEYS),)),
     "evict_matching": (lambda pool: pool.evict_matching(8, lambda block: block.key in KEYS), True),
 }
-
-
-def count_lines(operation, pool):
-    num_lines = 0
-    before = sys.gettrace()
-
-    def trace(frame, event, argument):
-        nonlocal num_lines
-        num_lines += event == "line" and "kvstore" in frame.f_code.co_filename
-        return trace
-
-    sys.settrace(trace)
-    try:
-        return operation(pool), num_lines
-    finally:
-        sys.settrace(before)
 
 
 @pytest.mark.parametrize("name", OPERATIONS)

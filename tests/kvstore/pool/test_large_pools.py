@@ -12,7 +12,7 @@ from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.transfer import native
 from kvferry.types import Eviction
-from tests.kvstore.pool.test_affected_blocks import count_lines
+from tests.kvstore.pool.line_counts import count_lines
 
 pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
 

@@ -9,7 +9,7 @@ from kvferry.cli import main
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Eviction, Pin
-from tests.kvstore.eviction.test_adaptive import count_hits, generate_sessions, make_keys, serve
+from tests.kvstore.eviction.sessions import count_hits, generate_sessions, make_keys, serve
 
 
 def predict(pool):

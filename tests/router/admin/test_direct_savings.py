@@ -12,10 +12,7 @@ from kvferry.router.admin.control.fleet import Member, Pool
 from kvferry.router.admin.direct_savings import suggest_direct_path
 from kvferry.router.admin.overview import describe_cluster
 from kvferry.types import Path, PoolCounts
-from tests.router.fleet.test_causes import change_worker
-from tests.router.fleet.test_discovery import fleet  # noqa: F401
-
-# ruff: noqa: F811
+from tests.fakes.discovery import change_worker
 
 RANK_BYTES = 640 << 20  # 8,192 tokens of Llama 70B at TP4
 ON_NVLINK = 'NVLink would save an estimated 21 of 24 ms per transfer: set "device_path": "auto" in kv_connector_extra_config on'

@@ -13,9 +13,8 @@ from kvferry.proto.codec import api
 from kvferry.transfer import native
 from kvferry.types import Role
 from tests.fakes.cluster import eventually
-from tests.fakes.stores import call, compute_keys, serve, store_fleet
-from tests.kvstore.daemon.test_sidecar import Cluster, hand_off
-from tests.router.admin.test_shared_store import run_blocks
+from tests.fakes.stores import call, compute_keys, run_blocks, serve, store_fleet
+from tests.kvstore.daemon.cluster import Cluster, hand_off
 from tests.support.daemons import LAYOUT
 
 TEXT = ("quickbrownfox" * 9)[: 3 * LAYOUT.block_tokens]

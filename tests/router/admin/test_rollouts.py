@@ -6,7 +6,7 @@ from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import vllm_cluster
-from tests.router.backends.vllm.test_cache_feed import PROMPT, store
+from tests.fakes.vllm_events import PROMPT, store
 
 
 async def call(router, method, **body):

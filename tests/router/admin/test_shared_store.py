@@ -1,20 +1,18 @@
 """The admin API and ``kvferry blocks`` over store pools that several ranks share."""
 
 import asyncio
-import json
 from dataclasses import replace
 
 import pytest
 
 import kvferry
-from kvferry.cli import blocks
 from kvferry.config import Common, DaemonConfig
 from kvferry.control import OpenRank
 from kvferry.kvstore.daemon.main import serve
 from kvferry.proto.codec import api
 from kvferry.types import Role
 from tests.fakes.cluster import eventually
-from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_fingerprint, store_fleet
+from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_fingerprint, run_blocks, store_fleet
 from tests.support.daemons import LAYOUT, Worker, worker_info
 from tests.workers.conftest import SPEC, random_kv
 
@@ -32,11 +30,6 @@ def _short_waits(monkeypatch):
 async def count_cached(fleet):
     pools = [pool for each in (await fleet.admin("ListInstances"))["instances"] for pool in each["pools"]]
     return {pool["node"]: pool["counts"]["cached"] for pool in pools if "store" in pool["node"]}
-
-
-async def run_blocks(capsys, *arguments):
-    assert await asyncio.to_thread(blocks.run, [*arguments, "--json"]) == 0, capsys.readouterr()
-    return json.loads(capsys.readouterr().out)
 
 
 async def test_pool_shared_by_tp_ranks_is_counted_once_and_its_prefixes_migrate_across_tp_sizes(tmp_path, capsys):

@@ -15,42 +15,8 @@ import pytest
 from kvferry.bench.router.routers import build_own_command, spawn
 from kvferry.common import open_files
 from tests.fakes.cluster import eventually
-from tests.fakes.vllm import REQUEST, FakeVllm, free_port, listening, vllm_cluster
-
-LONG_PROMPT = "x" * 400_000  # The router expects it to take many seconds.
-
-
-@contextlib.asynccontextmanager
-async def connect(router):
-    """Yield a function that starts a request, whose result is its status. httpx is too slow with hundreds of connections."""
-    open_files.raise_limit()
-    connector = aiohttp.TCPConnector(limit=0, ssl=False)
-    async with aiohttp.ClientSession(str(router.http.base_url), connector=connector) as session:
-
-        async def post(headers=None, **fields):
-            async with session.post("/v1/completions", json=REQUEST | fields, headers=headers) as response:
-                await response.read()
-                return response.status
-
-        yield lambda **fields: asyncio.create_task(post(**fields))
-
-
-async def wait_for_arrival(router, tasks):
-    state = router.cluster.router.cluster.gate.controller
-
-    def count_decided():
-        return len(state.running) + len(state.waiting) + sum(task.done() for task in tasks)
-
-    await eventually(lambda: count_decided() == len(tasks), "all requests have arrived", 60)
-
-
-@contextlib.asynccontextmanager
-async def two_models(prefill, decode, **options):
-    other = {"models": ("other",)}
-    async with vllm_cluster([prefill, other], [decode, other], **options) as router:
-        records = router.cluster.router.cluster.registry.records
-        await eventually(lambda: all(each.is_ready for each in records.values()), "all instances are ready")
-        yield router
+from tests.fakes.vllm import FakeVllm, free_port, listening, vllm_cluster
+from tests.router.admission.bursts import LONG_PROMPT, connect, two_models, wait_for_arrival
 
 
 async def test_burst_of_600_is_served_and_locks_out_no_other_model_or_tenant():

@@ -15,8 +15,8 @@ from kvferry.router.api.tenants import Tenant
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand
+from tests.router.admission.bursts import LONG_PROMPT, connect, two_models, wait_for_arrival
 from tests.router.admission.pools import NOW, Pools
-from tests.router.admission.test_defaults import LONG_PROMPT, connect, two_models, wait_for_arrival
 
 
 def create_entry(tenant):

@@ -5,8 +5,8 @@ import contextlib
 
 from kvferry.config import Placement
 from tests.fakes.cluster import eventually, serving
-from tests.router.backends.sglang.test_backend import serve_pair
-from tests.router.fleet.test_discovery import Fleet
+from tests.fakes.discovery import Fleet
+from tests.fakes.sglang import serve_pair
 
 LONG = "x" * 300_000
 

@@ -11,7 +11,7 @@ from tests.fakes import vllm
 from tests.fakes.cluster import eventually
 from tests.fakes.noisy_kv import FP8, compute, draw_kv, shift, split
 from tests.fakes.verify import ADMIN_KEY
-from tests.router.audit.test_audit import ENGINE, REQUEST, AuditedVllm, records
+from tests.router.audit.audited_fleet import ENGINE, REQUEST, AuditedVllm, records
 
 KV = draw_kv(0, (24, 3, 8))
 

@@ -15,7 +15,7 @@ from tests.fakes import vllm
 from tests.fakes.balancer import balancing
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.verify import ADMIN_KEY, CONTINUATIONS, select
-from tests.router.audit.test_audit import AuditedVllm, run_verify
+from tests.router.audit.audited_fleet import AuditedVllm, run_verify
 
 ADMIN = {"authorization": f"Bearer {ADMIN_KEY}"}
 FEATURE_OFF = {"feature": "gpudirect", "reason": "the KV cache cannot be exported: /dev/secret"}

@@ -18,8 +18,8 @@ from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FakeNode
+from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import FakeVllm, free_port, listening, vllm_cluster
-from tests.router.backends.sglang.test_backend import FakeSglang
 from tests.support.redis_server import RedisServer
 
 ADMIN_KEY = "an-admin-key-of-sufficient-length"

@@ -5,24 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.node import EngineInfo
 from tests.fakes.cluster import eventually
+from tests.fakes.discovery import change_worker
 from tests.fakes.vllm import free_port
-from tests.router.fleet.test_discovery import fleet  # noqa: F401
-
-# ruff: noqa: F811
 
 
 async def announce_engine(fleet, name, url):
     info = await fleet.start_node(name)
     await fleet.announce(name, worker=None, engine=EngineInfo("vllm", url, 1, replace(info.worker, model="m")))
-
-
-async def change_worker(fleet, name, **changes):
-    engine = fleet.nodes[name].engine
-    changed = replace(fleet.nodes[name], engine=replace(engine, worker=replace(engine.worker, **changes)))
-    await fleet.announce(name, engine=node_from_json(node_to_json(changed)).engine)
 
 
 async def read_mismatch(fleet):

@@ -1,7 +1,6 @@
 """vLLM instances that sidecars announce, and exact prefix routing from KV stores and KV events."""
 
 import asyncio
-import contextlib
 import os
 import re
 import sys
@@ -17,68 +16,20 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import block_keys
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.directory.placements import InventoryReport
-from kvferry.node import EngineInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.api.auth import KeyRole, Principal
 from kvferry.router.fleet.listings import Listings
-from kvferry.types import Role
 from tests.fakes import https
-from tests.fakes.cluster import eventually, serving
-from tests.fakes.node import FINGERPRINT, FakeNode
-from tests.fakes.vllm import ANSWER, FakeVllm, VllmCluster, listening, vllm_cluster
-
-PROMPT = "0123456789abcdef" * 16
-
-
-class Fleet(VllmCluster):
-    """A router without flags. The first letter of a node's name selects its role."""
-
-    def __init__(self, cluster, stack, model_dir, hub):
-        super().__init__(cluster.http, [], [], cluster)
-        self.stack = stack
-        self.model_dir = model_dir
-        self.hub = hub
-        self.kept = {}
-        self.servers = {}
-        self.nodes = {}
-
-    async def start_node(self, name, directory=None):
-        role = {"p": Role.PREFILL, "d": Role.DECODE, "s": Role.STORE, "b": Role.BOTH}[name[0]]
-        node = FakeNode(name, role, self.model_dir, self.hub)
-        await node.start(directory or EmbeddedDirectory(SystemClock()))
-        self.stack.push_async_callback(node.die)
-        self.nodes[name] = node.info
-        return node.info
-
-    async def add(self, *names):
-        for name in names:
-            self.servers[name] = FakeVllm(self.kept)
-            url = await self.stack.enter_async_context(listening(self.servers[name]))
-            info = await self.start_node(name)
-            self.nodes[name] = replace(info, worker=None, engine=EngineInfo("vllm", url, 1, replace(info.worker, model="m")))
-            await self.cluster.directory.announce(self.nodes[name], 600)
-        await self.until(lambda body: {each["node"] for each in body["instances"] if each["state"] == "ready"} >= set(names))
-
-    async def announce(self, name, **changes):
-        info = replace(self.nodes[name], **changes)
-        await self.cluster.directory.announce(info, 600)
-        await eventually(lambda: info in self.cluster.router.cluster.registry.nodes(), "the router has the announcement")
-
-
-async def route(router, count=4, side="prefill", **fields):
-    return {(await router.ask(**fields)).json()["kvferry"][side] for _ in range(count)}
+from tests.fakes.cluster import eventually
+from tests.fakes.discovery import PROMPT, route
+from tests.fakes.node import FINGERPRINT
+from tests.fakes.vllm import ANSWER, FakeVllm, vllm_cluster
 
 
 @pytest.fixture(autouse=True)
 def _generous_lookups(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
-
-
-@pytest.fixture
-async def fleet(model_dir, hub):
-    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False) as cluster:
-        yield Fleet(cluster, stack, model_dir, hub)
 
 
 async def test_announced_instances_join_and_drain(fleet):

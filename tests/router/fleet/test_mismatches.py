@@ -13,8 +13,8 @@ from kvferry.node import EngineInfo
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode
+from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm
-from tests.router.backends.sglang.test_backend import FakeSglang
 
 # By the name in the error: the fields of an SGLang server's information, and the options of its sidecar's announcement.
 DIFFERENCES = {

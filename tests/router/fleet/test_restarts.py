@@ -17,9 +17,9 @@ from kvferry.router.fleet.listings import Listings
 from kvferry.types import Role
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
+from tests.fakes.discovery import Fleet, route
 from tests.fakes.node import FakeNode
 from tests.fakes.vllm import ANSWER, REQUEST, vllm_cluster
-from tests.router.fleet.test_discovery import Fleet, route
 from tests.support.redis_server import RedisServer
 
 

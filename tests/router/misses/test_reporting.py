@@ -12,9 +12,9 @@ from kvferry.router.misses.causes import Cause, Miss
 from tests.fakes import stores
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
+from tests.fakes.sglang import serve_pair
 from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
 from tests.fakes.vllm import vllm_cluster
-from tests.router.backends.sglang.test_backend import serve_pair
 from tests.support.daemons import LAYOUT
 
 pytestmark = needs_core

@@ -10,9 +10,9 @@ from kvferry.keys import block_keys
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.types import Role
 from tests.fakes.cluster import serving
+from tests.fakes.discovery import PROMPT, Fleet
 from tests.fakes.node import FINGERPRINT, FakeNode
-from tests.router.backends.sglang.test_backend import serve_pair
-from tests.router.fleet.test_discovery import PROMPT, Fleet
+from tests.fakes.sglang import serve_pair
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,11 @@ from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import Erase
 from kvferry.proto.codec import api
 from kvferry.router.api.tenants import NAMESPACE_HEADER
-from tests.router.audit.test_audit import REQUEST
-from tests.router.shared.test_replicas import call, pytestmark, replicas  # noqa: F401
+from tests.router.audit.audited_fleet import REQUEST
+from tests.router.shared.replica_rig import call, needs_redis
 from tests.workers.conftest import start_sidecar  # noqa: F401
+
+pytestmark = needs_redis
 
 
 @pytest.fixture

@@ -4,108 +4,21 @@ import asyncio
 import contextlib
 import json
 import re
-import shutil
-from dataclasses import dataclass
 
-import pytest
 import redis.asyncio
-from aiohttp import web
 
 from kvferry.cli import main
-from kvferry.config import Placement
 from kvferry.keys import namespace_label
 from kvferry.kvstore.redis_directory import RedisDirectory
 from tests.fakes import https
-from tests.fakes.cluster import eventually, serving
+from tests.fakes.cluster import eventually
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import INVALID
-from tests.router.audit.test_audit import REQUEST, AuditedVllm
-from tests.router.fleet import test_discovery
+from tests.router.audit.audited_fleet import REQUEST
+from tests.router.shared.replica_rig import call, needs_redis
 from tests.support.redis_server import RedisServer
 
-pytestmark = pytest.mark.skipif(
-    not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)"
-)
-
-
-@dataclass
-class CountingVllm(AuditedVllm):
-    """Reports ``num_saved`` cache hits, and gives its responses the ID in a request's ``user``."""
-
-    num_saved: int = 0
-
-    async def handle(self, request):
-        response = await super().handle(request)
-        if request.path != "/metrics":
-            return response
-        line = f'vllm:kvferry_prompt_tokens_total{{engine="0",source="engine"}} {self.num_saved}.0\n'
-        return web.Response(text=response.text + line)
-
-    def _complete(self, body):
-        return {"id": body.get("user"), **super()._complete(body)}
-
-
-class Replicas:
-    def __init__(self, stack, server):
-        self.stack = stack
-        self.server = server
-        self.routers = []
-        self.fleet = None
-
-    async def start(self, **options):
-        directory = RedisDirectory(self.server.url)
-        self.stack.push_async_callback(directory.close)
-        running = serving([], wait_ready=False, listed_in=directory, admin_key=ADMIN_KEY, **options)
-        self.routers.append(await self.stack.enter_async_context(running))
-        return self.routers[-1]
-
-    async def replace_all(self):
-        """Roll the routers, with an empty Redis after the first has stopped."""
-        await self.routers.pop(0).stop()
-        async with redis.asyncio.from_url(self.server.url) as client:
-            await client.flushall()
-        for node in self.fleet.nodes.values():
-            await self.routers[0].directory.announce(node, 600)
-        for old in list(self.routers):
-            await self.start()
-            await old.stop()
-            await old.router.close()
-            self.routers.remove(old)
-
-    async def agree(self, read, expected):
-        """Wait until ``read`` returns ``expected`` for each router."""
-        deadline = asyncio.get_running_loop().time() + 20
-        while (seen := [await read(each) for each in self.routers]) != [expected] * len(self.routers):
-            assert asyncio.get_running_loop().time() < deadline, f"expected {expected}, but the routers show {seen}"
-            await asyncio.sleep(0.1)
-
-
-@pytest.fixture
-async def replicas(model_dir, hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(test_discovery, "FakeVllm", CountingVllm)
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.1)
-    monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.3)
-    monkeypatch.setattr("kvferry.router.fleet.pairs._MAX_RETRY_SECONDS", 0.5)
-    monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
-    with contextlib.suppress(ImportError):  # Earlier releases can run these tests, and fail them.
-        monkeypatch.setattr("kvferry.router.shared.state._SYNC_SECONDS", 0.1)
-        monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)
-    async with contextlib.AsyncExitStack() as stack:
-        replicas = Replicas(stack, RedisServer(tmp_path))
-        stack.callback(replicas.server.kill)
-        await eventually(replicas.server.socket.exists, "Redis listens")
-        for options in ({"audit_rate": 1.0}, {"placement": Placement.LOAD}, {"max_queue": 100}):
-            await replicas.start(**options)
-        replicas.fleet = test_discovery.Fleet(replicas.routers[0], stack, model_dir, hub)
-        await replicas.fleet.add("p", "d")
-        for router in replicas.routers:
-            await router.ready()
-        yield replicas
-
-
-async def call(router, method, **request):
-    headers = {"authorization": f"Bearer {ADMIN_KEY}"}
-    return (await router.http.post(f"/admin/api/{method}", json=request, headers=headers)).json()
+pytestmark = needs_redis
 
 
 async def test_wrong_kv_suspends_the_prefill_decode_pair_on_all_routers_until_an_admin_reenables_it_on_one(replicas):

@@ -19,7 +19,7 @@ _FORKS = multiprocessing.get_context("fork")
 
 def prepare():
     """Import what all schedulers need, before they are forked."""
-    import_module("tests.sglang.imports")
+    import_module("tests.sglang.support.imports")
     gc.freeze()  # Otherwise each scheduler's first collection would copy the whole heap.
 
 

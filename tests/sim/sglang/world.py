@@ -26,7 +26,7 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.sglang.compat import moves
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
-from tests.sglang.servers import build_hicache_arguments
+from tests.sglang.support.servers import build_hicache_arguments
 from tests.sim.sglang import audits
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt

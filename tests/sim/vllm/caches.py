@@ -18,9 +18,9 @@ from vllm.v1.core import kv_cache_utils
 from kvferry.workers.vllm.topology import Topology
 from tests.sim.vllm.model import VOCAB_SIZE, Model
 from tests.sim.vllm.plan import ADAPTERS, MAX_UNITS
-from tests.vllm.gpu_caches import CONNECTOR, allocate, configure, plan_cache
-from tests.vllm.gpu_configs import TOTAL_HEADS
-from tests.vllm.gpu_layers import make_layers, make_module
+from tests.vllm.cache.gpu_caches import CONNECTOR, allocate, configure, plan_cache
+from tests.vllm.cache.gpu_configs import TOTAL_HEADS
+from tests.vllm.cache.gpu_layers import make_layers, make_module
 
 INITIAL_WEIGHTS = 1
 _FILES = TemporaryDirectory(prefix="kvferry-sim-")

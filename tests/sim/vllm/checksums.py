@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from vllm.distributed.kv_transfer.kv_checksum import worker
 
-from tests.vllm.gpu_configs import TOTAL_HEADS
+from tests.vllm.cache.gpu_configs import TOTAL_HEADS
 
 
 def create_worker(engine, topology, cache_config, tensors):

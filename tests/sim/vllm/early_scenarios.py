@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tests.sim.vllm.scenarios import _DECODE, _ENGINE, _PROMPT, _require, _scenario
 from tests.sim.vllm.turns import STEP_SECONDS, Pair
-from tests.vllm.gpu_configs import Config
+from tests.vllm.cache.gpu_configs import Config
 
 _TP8 = Config(tp=8)
 _RANK_BLOCK_BYTES = 4 * 2 * 16 * 32 * 2  # layers, K and V, tokens, one head's size, bfloat16

@@ -5,7 +5,7 @@ from unittest import mock
 
 from tests.sim.vllm.clients import Job
 from tests.sim.vllm.scenarios import _DECODE, _ENGINE, _PREFILL, _PROMPT, _require, _scenario
-from tests.vllm.gpu_configs import Config
+from tests.vllm.cache.gpu_configs import Config
 
 
 def _make_pair(config, lookahead):

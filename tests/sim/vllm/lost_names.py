@@ -1,6 +1,6 @@
 """Renames each declared name in turn. A pair must then refuse to start by that name, or serve right tokens without the feature.
 
-The simulation has no API server, launcher or worker of vLLM's. For their names, ``tests/vllm/test_compat.py`` checks the verdict.
+The simulation has no API server, launcher or worker of vLLM's. For their names, ``tests/vllm/compat`` checks the verdict.
 """
 
 from collections import Counter

@@ -14,7 +14,7 @@ import torch
 
 from kvferry.workers.device.pages import view_host_memory
 from tests.sim.data_net import Violation
-from tests.vllm.gpu_contents import build_state
+from tests.vllm.cache.gpu_contents import build_state
 
 VOCAB_SIZE = 50_000
 _POISON = 0x5BD1E995

@@ -5,7 +5,7 @@ from random import Random
 
 from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.vllm.features import ADAPTER
-from tests.vllm.gpu_configs import COMPATIBLE, Config
+from tests.vllm.cache.gpu_configs import COMPATIBLE, Config
 
 MAX_UNITS = 8
 """The longest request, in the fewest tokens that end on a block boundary in every group of every engine."""

@@ -20,7 +20,7 @@ from tests.sim.vllm.clients import Clients, Job
 from tests.sim.vllm.model import generate, hash_text
 from tests.sim.vllm.plan import ADAPTERS, EngineSpec, Faults, Plan, Traffic
 from tests.sim.vllm.sidecar import Sidecar
-from tests.vllm.gpu_configs import Config
+from tests.vllm.cache.gpu_configs import Config
 
 _ENGINE = EngineSpec("p", "kv_producer", Config(), True, 3, 16, 0.02, 8, "fcfs", True, True, False, 400, 8 << 20, True, False, 0)
 _DECODE = replace(_ENGINE, name="d", role="kv_consumer")

@@ -20,12 +20,12 @@ from kvferry.workers.vllm.compat.first_token import watch_sampling
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.vllm_store import StoreEngine, describe_rank
-from tests.kvstore.daemon.test_sidecar import cluster_in
+from tests.kvstore.daemon.cluster import cluster_in
 from tests.support.daemons import LocalDaemon, directory_server
 from tests.system.cuda.conftest import GPU
 from tests.system.cuda.kernels import busy_gpu, queue, view_on_host
 from tests.workers.vllm.handoff.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
-from tests.workers.vllm.store.test_prompt_store import FULL, SIZE, STORE_BYTES, WHOLE, wait_for_counts
+from tests.workers.vllm.store.store_rig import FULL, SIZE, STORE_BYTES, WHOLE, wait_for_counts
 
 pytestmark = pytest.mark.usefixtures("in_vllm")
 

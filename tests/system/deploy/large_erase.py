@@ -22,7 +22,7 @@ from tests.fakes.vllm import free_port
 from tests.kvstore.daemon.erasing.markers import make_objects
 from tests.support.redis_server import RedisServer
 from tests.system.deploy import seaweedfs
-from tests.system.deploy.test_seaweedfs_erase import KVFERRY, Process
+from tests.system.deploy.sidecar_process import KVFERRY, Process
 
 _READ = re.compile(rb"(?:GET|HEAD) /\S+/([0-9a-f]{32}) HTTP")
 

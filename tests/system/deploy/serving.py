@@ -7,6 +7,7 @@ import ssl
 import httpx
 import pytest
 
+from tests.system.deploy.helm import decode
 from tests.system.deploy.runtime import ENGINE_PYTHONS
 
 needs_vllm = pytest.mark.skipif(not ENGINE_PYTHONS["vllm"], reason="vLLM is not installed: run make test-deploy")
@@ -83,3 +84,8 @@ def check_stream_survives(http, delete, num_tokens=950, **body):
         assert "has drained:" in delete()
         *_, usage, end = events
     assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (num_tokens, "data: [DONE]")
+
+
+def open_client(objects, router, key):
+    ca = decode(objects["Secret", "kvferry-https-tls"], "ca.crt")
+    return connect(router.address, "kvferry-router.default.svc", ca, decode(objects["Secret", "kvferry-auth"], key))

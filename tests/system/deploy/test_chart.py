@@ -3,7 +3,6 @@
 import json
 import re
 import tomllib
-from pathlib import Path
 
 import pytest
 import yaml
@@ -15,11 +14,10 @@ from kvferry.config.verify import VerifyConfig
 from kvferry.types import DevicePath
 from kvferry.workers.vllm import settings as vllm_settings
 from tests.system.deploy.helm import CHART, HelmError, decode, find_workload, get_container, helm, list_pod_templates, render
+from tests.system.deploy.values import ALL_VALUES, NIXL
 
-ALL_VALUES = yaml.safe_load(Path(__file__).with_name("all-values.yaml").read_text())
 PLAINTEXT = {"tls": {"source": "none"}, "auth": {"enabled": False}, "networkPolicy": {"enabled": False}}
 OWN_SECRETS = {"tls": {"source": "existing", "https": False, "secrets": {"router": "a", "sidecar": "b", "redis": "c"}}}
-NIXL = {"engine": {"connector": {"device_path": "nixl"}, "runAsRoot": True}, "nixl": {"resources": {"rdma/hca": 1}}}
 EFA = NIXL | {"nixl": {"resources": {"vpc.amazonaws.com/efa": 32}, "privileged": True}}
 _COMPONENT = "app.kubernetes.io/component"
 

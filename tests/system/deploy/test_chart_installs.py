@@ -6,7 +6,7 @@ from cryptography import x509
 
 from tests.support import released
 from tests.system.deploy.helm import HelmError, decode, list_pod_templates
-from tests.system.deploy.test_chart import ALL_VALUES, NIXL
+from tests.system.deploy.values import ALL_VALUES, NIXL
 
 # The file has moved between releases, so this is a Git pathspec.
 RELEASED_VALUES = ":(glob)tests/**/deploy/all-values.yaml"

@@ -18,8 +18,8 @@ from tests.system.deploy.cluster.traffic import PROMPTS, Traffic
 from tests.system.deploy.enter import CAPABILITIES
 from tests.system.deploy.helm import decode
 from tests.system.deploy.serving import CPU_ENVIRONMENT, needs_vllm
-from tests.system.deploy.test_pods import RDMA, build_vllm_values
-from tests.vllm import forking
+from tests.system.deploy.values import RDMA, build_vllm_values
+from tests.vllm.support.launchers import forking
 
 pytestmark = pytest.mark.timeout(3000)
 RELEASE = "944557f7"

@@ -7,34 +7,20 @@ import httpx
 import pytest
 
 from kvferry.common.values import parse_size
-from tests.system.deploy.helm import decode, get_container, render
+from tests.system.deploy.helm import get_container, render
 from tests.system.deploy.pods import Pod
 from tests.system.deploy.serving import (
     CPU_ENVIRONMENT,
     VLLM_ARGS,
     check_serving,
     check_stream_survives,
-    connect,
     count_engine_blocks,
     needs_vllm,
+    open_client,
 )
+from tests.system.deploy.values import RDMA, build_vllm_values
 
 pytestmark = pytest.mark.timeout(1500)
-RDMA = {"enabled": True, "resources": {"rdma/hca": 1}, "allowTcpFallback": True}
-
-
-def build_vllm_values(model, environment=CPU_ENVIRONMENT):
-    return {
-        "model": {"name": "/models/tiny", "servedName": "tiny"},
-        "pod": {"volumes": [{"name": "model", "hostPath": {"path": str(model)}}]},
-        "engine": {
-            "args": VLLM_ARGS,
-            "env": [{"name": name, "value": value} for name, value in environment.items()],
-            "volumeMounts": [{"name": "model", "mountPath": "/models/tiny", "readOnly": True}],
-        },
-        "router": {"args": ["--stall-timeout=none"]},  # The first step is slow on a busy CPU.
-        "drainSeconds": 280,
-    }
 
 
 @needs_vllm
@@ -117,8 +103,3 @@ def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
 def sum_metric(pod, name):
     metrics = httpx.get(f"http://{pod.address}:9410/metrics", trust_env=False).text
     return sum(map(float, re.findall(rf"^{name}\S* (\S+)", metrics, re.MULTILINE)))
-
-
-def open_client(objects, router, key):
-    ca = decode(objects["Secret", "kvferry-https-tls"], "ca.crt")
-    return connect(router.address, "kvferry-router.default.svc", ca, decode(objects["Secret", "kvferry-auth"], key))

@@ -8,7 +8,7 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.objects import bucket as bucket_module
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
-from tests.kvstore.daemon.tiers.test_shared_bucket import KEYS, daemon, found, store
+from tests.kvstore.daemon.tiers.bucket_sidecars import KEYS, daemon, found, store
 from tests.support.daemons import LAYOUT, eventually
 from tests.system.deploy import seaweedfs
 

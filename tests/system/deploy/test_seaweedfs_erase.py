@@ -3,7 +3,6 @@
 import contextlib
 import os
 import subprocess
-import sys
 import time
 
 import obstore
@@ -13,27 +12,8 @@ from tests.fakes.vllm import free_port
 from tests.kvstore.daemon.erasing import markers
 from tests.support.redis_server import RedisServer
 from tests.system.deploy import seaweedfs
+from tests.system.deploy.sidecar_process import KVFERRY, Process
 from tests.workers.conftest import wait_until
-
-KVFERRY = (sys.executable, "-m", "kvferry.cli")
-
-
-class Process:
-    def __init__(self, path, ready, *arguments):
-        self.path = path
-        self._ready = ready
-        self._arguments = arguments
-
-    def start(self):
-        log = self.path.with_suffix(".log")
-        with log.open("w") as output:
-            self.process = subprocess.Popen([*KVFERRY, *self._arguments], stderr=output)
-        wait_until(lambda: self._ready in log.read_text() or self.process.poll() is not None)
-        assert self.process.poll() is None, log.read_text()
-
-    def stop(self):
-        self.process.terminate()
-        self.process.wait()
 
 
 def test_erasing_a_tenant_removes_all_its_bytes_and_keeps_another_tenants_cache_hits(tmp_path):

@@ -6,11 +6,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.sglang.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
+from tests.sglang.support.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
 from tests.system.deploy.helm import render
 from tests.system.deploy.pods import Pod
-from tests.system.deploy.serving import check_serving, check_stream_survives, count_engine_blocks
-from tests.system.deploy.test_pods import open_client
+from tests.system.deploy.serving import check_serving, check_stream_survives, count_engine_blocks, open_client
 
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not PYTHON, reason="SGLang is not installed")]
 

@@ -12,8 +12,8 @@ import pytest_asyncio
 from tests.fakes.vllm import router_process
 from tests.support.daemons import ROOT, processes
 from tests.support.tiny_models import tiny_llama
-from tests.vllm.engines import POOL_BYTES
-from tests.vllm.servers import fetched, minimal_config, ready, serving
+from tests.vllm.support.engines import POOL_BYTES
+from tests.vllm.support.servers import fetched, minimal_config, ready, serving
 
 TOOLS = os.environ.get("KVFERRY_LOADGEN_BIN", "")
 COMMANDS = {

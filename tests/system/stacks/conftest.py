@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sglang.servers import Servers, ports
+from tests.sglang.support.servers import Servers, ports
 from tests.support.tiny_models import tiny_llama
 from tests.system.stacks.fleet import DYNAMO_PYTHON, ENGINE_FLAGS, ENVIRONMENT, RAY_PYTHON, generate_with_vllm_api
 
@@ -27,6 +27,14 @@ def expected(isolated, tmp_path_factory, model):
     """The tokens of a single vLLM without a connector."""
     with Servers(tmp_path_factory.mktemp("single"), model) as servers:
         port = next(ports)
-        command = [DYNAMO_PYTHON, "-m", "tests.vllm.forking", "serve", model, "--served-model-name=tiny", *ENGINE_FLAGS]
+        command = [
+            DYNAMO_PYTHON,
+            "-m",
+            "tests.vllm.support.launchers.forking",
+            "serve",
+            model,
+            "--served-model-name=tiny",
+            *ENGINE_FLAGS,
+        ]
         single = servers.start("single", [*command, "--host=127.0.0.1", f"--port={port}"], port, ENVIRONMENT)
         return generate_with_vllm_api(single.wait())

@@ -4,7 +4,7 @@ import os
 import random
 import string
 
-from tests.vllm.engines import ENVIRONMENT as VLLM_ENVIRONMENT
+from tests.vllm.support.engines import ENVIRONMENT as VLLM_ENVIRONMENT
 
 DYNAMO_PYTHON = os.environ.get("KVFERRY_DYNAMO_PYTHON", "")
 RAY_PYTHON = os.environ.get("KVFERRY_RAY_PYTHON", "")

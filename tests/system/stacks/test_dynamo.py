@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.sglang.servers import Servers, ports, wait_until
+from tests.sglang.support.servers import Servers, ports, wait_until
 from tests.system.stacks.fleet import (
     BLOCK_BYTES,
     DYNAMO_PYTHON,

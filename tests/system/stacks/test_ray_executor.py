@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tests.sglang.servers import Servers, ports, wait_until
+from tests.sglang.support.servers import Servers, ports, wait_until
 from tests.system.stacks.fleet import ENGINE_FLAGS, ENVIRONMENT, RAY_PYTHON, generate_with_vllm_api
-from tests.system.stacks.test_ray_serve import start_cluster
-from tests.vllm.readme import read_handoff_recipe
+from tests.system.stacks.ray_cluster import start_cluster
+from tests.vllm.support.readme import read_handoff_recipe
 
 pytestmark = pytest.mark.usefixtures("isolated")
 

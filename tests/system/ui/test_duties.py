@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.duty_log import DutyLog
-from tests.router.admin.test_splits import _fixed_needs, set_needs, start_fleet  # noqa: F401
+from tests.router.admin.split_rig import _fixed_needs, set_needs, start_fleet  # noqa: F401 (an autouse fixture)
 from tests.system.ui.cluster import MARKUP
 from tests.system.ui.dashboard import open_dashboard
 

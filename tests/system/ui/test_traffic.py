@@ -7,7 +7,7 @@ from anyio.from_thread import start_blocking_portal
 from playwright.sync_api import expect
 
 from tests.fakes.vllm import INVALID
-from tests.router.admin.test_traffic import ACME, KEY, occupied, two_models
+from tests.router.admin.traffic_rig import ACME, KEY, occupied, two_models
 from tests.support.nginx import PASSWORD, RECIPE, USER, run_nginx
 from tests.system.ui.dashboard import open_dashboard
 

@@ -10,7 +10,7 @@ from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.sends import PushEnded, Respond
 from kvferry.transfer.exchange.serving.completion import find_share
 from kvferry.types import DevicePath
-from tests.kvstore.daemon.handoff.test_outgoing import GRANT, LAYOUT, REPORT, TICKET
+from tests.fakes.transfer_engine import GRANT, LAYOUT, REPORT, TICKET
 
 
 def make_ticket(name):

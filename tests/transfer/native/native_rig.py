@@ -455,3 +455,9 @@ class Child:
         for stream in (self.process.stdin, self.process.stdout):
             if stream is not None:
                 stream.close()
+
+
+def pages_of(size: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the offsets and lengths of the 64 KiB pages that cover a buffer."""
+    offsets = np.arange(0, size, 65536, dtype=np.uint64)
+    return offsets, np.full(len(offsets), 65536, dtype=np.uint64)

@@ -28,6 +28,7 @@ from tests.transfer.native.native_rig import (
     Side,
     fill,
     implementation,
+    pages_of,
     tcp_sockets,
     until,
     words,
@@ -42,8 +43,7 @@ _WITHOUT_THREADS = """
 import ctypes
 import numpy as np
 from kvferry.native.status import Status, Verb
-from tests.transfer.native.native_rig import Pair, Side, fill, implementation
-from tests.transfer.native.test_ends import pages_of
+from tests.transfer.native.native_rig import Pair, Side, fill, implementation, pages_of
 
 core, size = implementation("core"), 32 << 20
 pair = Pair("shm", Side(core, size, copy_threads=2), Side(core, size, copy_threads=2))
@@ -60,12 +60,6 @@ for verb in Verb:
 np.testing.assert_array_equal(pair.target.memory, pair.initiator.memory)
 pair.close()
 """
-
-
-def pages_of(size: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the offsets and lengths of the 64 KiB pages that cover a buffer."""
-    offsets = np.arange(0, size, 65536, dtype=np.uint64)
-    return offsets, np.full(len(offsets), 65536, dtype=np.uint64)
 
 
 @pytest.fixture

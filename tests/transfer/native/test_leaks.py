@@ -10,15 +10,12 @@ import numpy as np
 import pytest
 
 from kvferry.native.status import EventKind, Status, Verb
+from tests.support.process_table import descriptors
 from tests.transfer.conftest import MakePair
 from tests.transfer.memory import held_bytes
 from tests.transfer.native.native_rig import Pair, until, words
 
 MIB = 1 << 20
-
-
-def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))  # noqa: PTH208
 
 
 def threads() -> int:

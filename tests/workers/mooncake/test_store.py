@@ -20,7 +20,7 @@ from kvferry.workers import store_adapters
 from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
 from kvferry.workers.mooncake import client
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
-from tests.workers.client.store.test_values import count_on_disk, make
+from tests.workers.client.store.values import count_on_disk, make
 from tests.workers.conftest import wait_until
 from tests.workers.mooncake.mooncake_calls import HAS_LEASE, INVALID, NOT_FOUND, NOT_REGISTERED, Model, compare
 

@@ -26,7 +26,7 @@ from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
 from kvferry.workers.session.attachment import Attachment
-from tests.kvstore.daemon.replication.test_peer_reads import daemons
+from tests.kvstore.daemon.replication.peers import daemons
 from tests.support.tiny_models import tiny_llama
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import ResumeMiddleware
-from tests.workers.resume.test_stream import Adapter
+from tests.workers.resume.fake_adapter import Adapter
 
 
 async def generate(lock):

@@ -8,12 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, SILENT_HEAD, Action, Feature, Output, Record
+from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, SILENT_HEAD, Action, Output, Record
 from kvferry.router.api.sse import DONE, split_events
 from kvferry.router.backends.proxy.endings import EndDetector
 from kvferry.router.backends.proxy.resume.trail import Trail, split_withheld
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
+from tests.workers.resume.fake_adapter import Adapter
 
 
 def build_events(instance, texts):
@@ -59,17 +60,6 @@ def test_instance_refuses_to_resume_a_stream_if_it_cannot_reproduce_the_events_a
     serve(trail := Trail("a"), build_events(0, "abcd"), 2)
     events, withheld = serve(trail, build_events(1, texts), 4)
     assert (events, withheld.status, withheld.difference) == ([], 409, "events")
-
-
-class Adapter:
-    def start(self, middleware):
-        return {Feature.RESUME}
-
-    def list_conditions(self):
-        return []
-
-    def can_record(self, path):
-        return True
 
 
 async def report_earlier_output(scope, receive, send):

@@ -7,7 +7,7 @@ import pytest
 
 from kvferry.workers.sglang.compat.subscriptions import ORDER
 from kvferry.workers.sglang.features import ADAPTER
-from tests.sglang.names import PACKAGE, list_uses, read_sources
+from tests.sglang.support.names import PACKAGE, list_uses, read_sources
 from tests.support.engine_names.uses import find_undeclared
 
 # The attributes of other packages' objects, which the search takes for SGLang's.

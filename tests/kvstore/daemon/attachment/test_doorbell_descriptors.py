@@ -4,7 +4,7 @@ import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
-from tests.transfer.native.test_leaks import descriptors
+from tests.support.process_table import descriptors
 
 
 def test_closed_doorbell_readers_leak_no_file_descriptors():

@@ -1,6 +1,5 @@
 """An erase does all that a bucket allows, and has status 0 only if no copy remains."""
 
-# ruff: noqa: F811
 import re
 import threading
 import time
@@ -13,7 +12,6 @@ import pytest
 from kvferry.router.admin.control import erasing
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing.markers import FOLDER, count_in_files, make_marker, make_objects
-from tests.kvstore.daemon.erasing.test_erase import erase  # noqa: F401
 from tests.workers.conftest import wait_until
 
 

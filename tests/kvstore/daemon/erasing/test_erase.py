@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from kvferry.cli import blocks
-from kvferry.config import Common
 from kvferry.control import Acquire, Lease
 from kvferry.errors import ConfigError
 from kvferry.keys import derive_namespace
@@ -26,36 +25,11 @@ from tests.fakes import s3
 from tests.kvstore.daemon.conftest import chain, restart
 from tests.kvstore.daemon.erasing import markers
 from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, count_in_files, put
-from tests.kvstore.daemon.tiers.test_pins import list_prompts, pin
+from tests.kvstore.daemon.tiers.pinning import list_prompts, pin
 from tests.support.redis_server import RedisServer
 from tests.workers.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
 
 OTHER_SPEC = replace(SPEC, model="model-b")
-
-
-@pytest.fixture
-def erase(capsys, monkeypatch):
-    """Run the command against some sidecars, and return its status and output."""
-    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
-    for name in ("unopened._START", "objects._SETTLE", "objects._RETRY", "eraser._MIN_RETRY", "memory._POLL"):
-        monkeypatch.setattr(f"kvferry.kvstore.daemon.erasing.{name}_SECONDS", 0.02)
-    for name in ("_POLL", "_PATIENCE"):
-        monkeypatch.setattr(f"kvferry.router.admin.control.erasing.{name}_SECONDS", 0.03)
-
-    def run(sidecars, *flags):
-        status = blocks.run(["erase", "--yes", *flags, *(f"--daemon={each.node.control}" for each in sidecars)])
-        return status, capsys.readouterr().out
-
-    return run
-
-
-@pytest.fixture
-def start(start_sidecar, tmp_path):
-    def start_with_tiers(node="store", **flags):
-        tiers = {"disk_dir": tmp_path / "disks" / node, "disk_bytes": "1MiB", "object_url": tmp_path / "bucket"}
-        return start_sidecar(node=node, store_bytes=markers.ARENA_BYTES, **tiers | flags)
-
-    return start_with_tiers
 
 
 @pytest.fixture

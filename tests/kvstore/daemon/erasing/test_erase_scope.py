@@ -11,7 +11,6 @@ from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.proto import admin_pb2 as pb
 from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, put
-from tests.kvstore.daemon.erasing.test_erase import erase, start  # noqa: F401
 from tests.workers.conftest import open_mooncake, wait_until  # noqa: F401
 
 # ruff: noqa: F811

@@ -34,8 +34,8 @@ from kvferry.types import Role
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
-from tests.kvstore.daemon.handoff.test_outgoing import TICKET
-from tests.kvstore.daemon.test_sidecar import BLOCKS, call, cluster_in, hand_off
+from tests.fakes.transfer_engine import TICKET
+from tests.kvstore.daemon.cluster import BLOCKS, call, cluster_in, hand_off
 from tests.support.daemons import Control, Worker, all_free, eventually, processes, worker_info
 from tests.workers.vllm.handoff.device_ranks import CACHE, DeviceRank
 

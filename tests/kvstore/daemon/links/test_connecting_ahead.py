@@ -19,7 +19,7 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.types import Path, Role
 from kvferry.workers.handoff.routes import Routes
-from tests.kvstore.daemon.test_sidecar import call, cluster_in, hand_off
+from tests.kvstore.daemon.cluster import call, cluster_in, hand_off
 from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
 from tests.transfer.fleet import RanksProcess, count_threads
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT

@@ -20,8 +20,8 @@ from kvferry.proto.codec import links
 from kvferry.router.links.health import LinkHealth
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import vllm_cluster
-from tests.kvstore.daemon.test_sidecar import call, cluster_in, hand_off
-from tests.router.admin.test_api import KEY, admin_api
+from tests.kvstore.daemon.cluster import call, cluster_in, hand_off
+from tests.router.admin.api_rig import KEY, admin_api
 from tests.router.conftest import patient_router  # noqa: F401
 from tests.support import released
 from tests.support.daemons import Daemon

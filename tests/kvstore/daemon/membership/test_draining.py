@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path as FilePath
 from typing import Any
@@ -13,22 +12,20 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvferry.config import PathPolicy
 from kvferry.control import Drain, DrainProgress, TakeOver
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication.migration import Migration
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo, NodeState
 from kvferry.proto.codec import api, rpc
 from kvferry.types import OwnerId, RequestId, Role
+from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import (
     CALL_SECONDS,
     LAYOUT,
     Control,
     Daemon,
-    LocalDaemon,
     Worker,
     all_free,
     directory_server,
@@ -40,23 +37,6 @@ from tests.support.daemons import (
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(16)]
 
 
-@contextlib.asynccontextmanager
-async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalDaemon]]]:
-    """Daemons in this process, whose books are checked at the end."""
-    socket = folder / "directory.sock"
-    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
-        found = []
-        for name in names:
-            daemon = LocalDaemon(name, folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
-            await daemon.start()
-            stack.push_async_callback(daemon.close)
-            found.append(daemon)
-        yield directory, found
-        for daemon in found:
-            if daemon.node.generation_or_none is not None:
-                daemon.node.generation_or_none.store.check_invariants()
-
-
 async def drain(daemon: Control, seconds: float) -> DrainProgress:
     """Ask for it and wait until it is done."""
     last = None
@@ -65,16 +45,6 @@ async def drain(daemon: Control, seconds: float) -> DrainProgress:
     assert last is not None
     assert last.done
     return last
-
-
-async def store(worker: Worker, owner: str, keys: list[BlockKey], seed: int) -> np.ndarray:
-    """Leave a prompt in the cache, whose first blocks may be there already; its pages."""
-    got = await worker.acquire(OwnerId(owner), len(keys), keys)
-    worker.fill(got.blocks[got.cached_blocks :], seed)
-    await worker.seal(OwnerId(owner), got.blocks, keys)
-    pages = worker.tokens(got.blocks, len(keys) * worker.layout.block_tokens)
-    await worker.release(OwnerId(owner))
-    return pages
 
 
 async def test_stored_blocks_are_found_at_the_successor_after_a_drain(tmp_path: FilePath) -> None:

@@ -18,7 +18,7 @@ from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.types import OwnerId
-from tests.kvstore.directory.test_directory import node
+from tests.kvstore.directory.announcements import node
 
 NODE = node("a")
 ONE, OTHER = (block_keys(Namespace(name), Fingerprint("m", "r", "float32"), 1, range(5)) for name in "ab")

@@ -18,7 +18,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner
-from tests.kvstore.daemon.pools.test_store import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows
+from tests.kvstore.daemon.pools.store_rig import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
 from kvferry.stored import LookupPart, MissCount, MissReason, NamespaceUse
 from kvferry.types import OwnerId, RequestId
-from tests.kvstore.daemon.pools.test_store import FakeWindows
+from tests.kvstore.daemon.pools.store_rig import FakeWindows
 
 LAYOUT = Layout(layers=2, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4, blocks=4)
 KEYS = tuple(BlockKey(bytes([number])) for number in range(8))

@@ -15,11 +15,11 @@ from kvferry.layout import Axis
 from kvferry.proto.codec import api
 from kvferry.types import Role, Verify
 from kvferry.workers.session.sharing import Share
-from tests.kvstore.daemon.test_sidecar import call, cluster_in
+from tests.kvstore.daemon.cluster import call, cluster_in
 from tests.support import released
 from tests.support.daemons import Daemon, Worker, eventually, worker_info
 from tests.workers.vllm.store import bench_descriptors as bench
-from tests.workers.vllm.store.test_prompt_store import LATENT, SIZE, STORE_BYTES, WHOLE, Engine, wait_for_counts
+from tests.workers.vllm.store.store_rig import LATENT, SIZE, STORE_BYTES, WHOLE, Engine, wait_for_counts
 
 PROMPT = range(8 * SIZE)
 BLOCKS = [3, 9, 4, 17, 1, 30, 31, 2]

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from dataclasses import replace
 from random import Random
 from unittest import mock
 
@@ -17,8 +18,10 @@ from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Sto
 from kvferry.node import WorkerInfo
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import NodeAddress, Role
-from tests.kvstore.daemon.handoff.test_outgoing import REPORT
-from tests.kvstore.daemon.tiers.test_disk import LAYOUT, WORKER
+from tests.fakes.transfer_engine import REPORT
+from tests.kvstore.daemon import small_node
+
+LAYOUT = replace(small_node.LAYOUT, blocks=small_node.BLOCKS)
 
 
 @pytest.fixture
@@ -32,7 +35,7 @@ async def pool():
     address = NodeAddress("n", "0" * 16)
     endpoint = DataEndpoint("h", "/d", "t:1")
     pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
-    await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, WORKER.fingerprint))
+    await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, small_node.FINGERPRINT))
     sweeping = asyncio.create_task(pool.sweep())
     await asyncio.sleep(0)
     yield pool

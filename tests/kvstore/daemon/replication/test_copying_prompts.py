@@ -24,8 +24,8 @@ from kvferry.kvstore.directory import Replica
 from kvferry.kvstore.pool import idle
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import OwnerId, Role
-from tests.kvstore.daemon.membership.test_draining import store
-from tests.kvstore.daemon.replication.test_peer_reads import daemons, patient  # noqa: F401 - a fixture for all tests here
+from tests.kvstore.daemon.local_sidecars import store
+from tests.kvstore.daemon.replication.peers import daemons, patient  # noqa: F401 (an autouse fixture)
 from tests.support.daemons import LAYOUT, LocalDaemon, Worker, eventually, worker_info, workers_listed
 
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(80)]

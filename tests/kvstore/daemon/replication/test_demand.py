@@ -13,7 +13,7 @@ from kvferry.kvstore.daemon.replication.peers import HotPrefix, HotPrefixTracker
 from kvferry.layout import DType
 from kvferry.node import NodeInfo
 from kvferry.types import NodeId, PoolCounts, Role
-from tests.kvstore.daemon.replication.test_successors import LAYOUT, WORKER, node
+from tests.kvstore.daemon.replication.announcements import LAYOUT, WORKER, node
 
 
 def chain(text: str) -> tuple[BlockKey, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path as FilePath
 from types import SimpleNamespace
@@ -19,12 +19,10 @@ from kvferry.config import PathPolicy
 from kvferry.control import Acquire, Announce, BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError, StaleGrantError
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
-from kvferry.kvstore.daemon.tiers import restorer as restoring
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
 from kvferry.kvstore.pool.quotas import Quotas
@@ -34,7 +32,8 @@ from kvferry.proto.codec import api, rpc
 from kvferry.stored import MissReason
 from kvferry.transfer.transports.shm import ShmTransport
 from kvferry.types import OwnerId, Path, Role
-from tests.kvstore.daemon.membership.test_draining import store
+from tests.kvstore.daemon.local_sidecars import store
+from tests.kvstore.daemon.replication.peers import daemons, patient  # noqa: F401 (an autouse fixture)
 from tests.support.daemons import (
     CALL_SECONDS,
     LAYOUT,
@@ -63,19 +62,6 @@ def located(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # nothing is computed here, which is fast
 
 
-@pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shared machine may stand still for longer than a neighbour is given: who answers at all is waited for."""
-    monkeypatch.setattr(GrpcDirectory.__init__, "__defaults__", (30.0,))
-    monkeypatch.setattr(neighbours, "_LOCATE_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 60.0)
-    monkeypatch.setattr(restoring, "RESTORE_SECONDS", 61.0)
-    monkeypatch.setattr(restoring, "_LEASE_SECONDS", 62.0)
-    monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 60.0)
-    monkeypatch.setattr(announcer, "TTL_SECONDS", 60.0)
-
-
 @pytest.fixture
 def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Names of daemons that never answer who reads from them."""
@@ -90,21 +76,6 @@ def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     monkeypatch.setattr(ReadServer, "lend", lends)
     monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
     return names
-
-
-@contextlib.asynccontextmanager
-async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncIterator[list[LocalDaemon]]:
-    socket = folder / "directory.sock"
-    async with directory_server(socket), contextlib.AsyncExitStack() as stack:
-        found = [LocalDaemon(name, folder, f"unix:{socket}", path, 64 << 10) for name in names]
-        for daemon in found:
-            await daemon.start()
-            stack.push_async_callback(daemon.close)
-        yield found
-        for daemon in found:
-            await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
-            assert daemon.node.generation_or_none is not None
-            daemon.node.generation_or_none.store.check_invariants()
 
 
 def missed(here: LocalDaemon, request: str) -> list[tuple[int, int, MissReason]]:

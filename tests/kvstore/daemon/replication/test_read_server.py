@@ -25,8 +25,8 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, RequestId
-from tests.kvstore.daemon.handoff.test_outgoing import REPORT, FakeEngine
-from tests.kvstore.daemon.tiers.test_restorer import BLOCKS, FINGERPRINT, KEYS, LAYOUT, Shelf, all_free, node
+from tests.fakes.transfer_engine import REPORT, FakeEngine
+from tests.kvstore.daemon.small_node import BLOCKS, FINGERPRINT, KEYS, LAYOUT, Shelf, all_free, node
 
 __all__ = ["node"]
 

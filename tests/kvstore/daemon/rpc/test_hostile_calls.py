@@ -44,8 +44,8 @@ from kvferry.proto.codec.errors import from_rpc_error
 from kvferry.proto.codec.rpc import Rpc
 from kvferry.stored import LocateBlocks, MapBlocks
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Pin, RequestId, decode_owner
-from tests.kvstore.daemon.membership.test_draining import store
-from tests.kvstore.daemon.test_hostile_peers import Scene, all_is_counted, scene
+from tests.kvstore.daemon.local_sidecars import store
+from tests.kvstore.daemon.refusals import Scene, all_is_counted, scene
 from tests.support.daemons import all_free, eventually, worker_info
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (2, 3))]

@@ -17,7 +17,7 @@ from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.proto.codec import api
 from kvferry.types import Pin
 from tests.kvstore.daemon.conftest import chain
-from tests.kvstore.daemon.tiers.test_pins import flush_memory, list_prompts, pin
+from tests.kvstore.daemon.tiers.pinning import flush_memory, list_prompts, pin
 from tests.workers.conftest import wait_until
 
 PREFIXES = [chain(f"on drive {number}", 1) for number in range(3)]

@@ -11,7 +11,7 @@ from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.tiers import object_uploads, objects
 from kvferry.kvstore.objects import bucket, window
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
-from tests.kvstore.daemon.tiers.test_objects import LAYOUT, W, copying
+from tests.kvstore.daemon.tiers.object_rig import LAYOUT, W, copying
 
 
 @pytest.mark.parametrize(("object_bytes", "expected"), [(1 << 20, 64), (16 << 20, 16), (1 << 30, 4)])

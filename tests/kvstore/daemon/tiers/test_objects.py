@@ -6,83 +6,26 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from random import Random
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import numpy as np
 import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.handoff import DataEndpoint
-from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.pools.store import PoolGeneration
 from kvferry.kvstore.daemon.tiers import object_pool
 from kvferry.kvstore.daemon.tiers import objects as tier_module
-from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects import bucket as bucket_module
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
-from kvferry.layout import DType, Layout
-from kvferry.node import TierUse, WorkerInfo
-from kvferry.transfer.engine import Engine
-from kvferry.transfer.receiver import Receiver
-from kvferry.transfer.regions import Regions
-from kvferry.types import BlockId, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role
-
-BLOCKS = 4 * RUN_BLOCKS
-LAYOUT = Layout(layers=2, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4, blocks=BLOCKS)
-KEYS = tuple(BlockKey(bytes([number + 1]) * 16) for number in range(BLOCKS))
-W = OwnerId("r/prefill")
-
-
-class World:
-    """A node with a worker and an object store. Time stands still."""
-
-    def __init__(self, url: str) -> None:
-        clock = self.clock = ManualClock(100.0)
-
-        def new_generation(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
-            store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled)
-            return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
-
-        address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
-        endpoint = DataEndpoint("h", "/d", "t:1")
-        self.node = CachePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None)
-        self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
-        self.tier = ObjectTier(self.node, self.arena, Bucket(url, clock), clock)
-
-    async def attach(self, model: str) -> None:
-        worker = WorkerInfo(Role.PREFILL, "t:1", model, "/nowhere", 64, LAYOUT, Fingerprint(model, "r", "float32"))
-        self.attendance, _ = await self.node.attach(worker)
-
-    @property
-    def store(self) -> Store:
-        return self.node.generation.store
-
-    def content(self, blocks: Sequence[BlockId]) -> bytes:
-        pool = self.arena.reshape(LAYOUT.layers, LAYOUT.tensors, BLOCKS, LAYOUT.page_bytes)
-        return pool[:, :, list(blocks)].tobytes()
-
-    def keep(self, blocks: int) -> bytes:
-        """Random content under the first keys."""
-        held = self.store.acquire(W, (), blocks).blocks
-        self.arena[:] = np.random.default_rng(1).integers(0, 256, len(self.arena), dtype=np.uint8)
-        self.store.seal(W, held, KEYS[:blocks])
-        self.store.release(W)
-        return self.content(held)
-
-    def found(self, blocks: int) -> bytes:
-        """What is in memory of the first keys."""
-        held = self.store.acquire(W, KEYS[:blocks], blocks)
-        self.store.release(W)
-        return self.content(held.blocks[: held.cached_blocks])
+from kvferry.node import TierUse
+from tests.kvstore.daemon.tiers.object_rig import BLOCKS, KEYS, LAYOUT, W, World, copying
 
 
 @contextlib.asynccontextmanager
@@ -95,16 +38,6 @@ async def world(url: str, model: str = "m") -> AsyncIterator[World]:
         await made.tier.close()
         made.attendance.bells.close()
         assert made.attendance.bells.join(30)
-
-
-@contextlib.asynccontextmanager
-async def copying(of: World) -> AsyncIterator[None]:
-    running = asyncio.create_task(of.tier.run())
-    try:
-        yield
-    finally:
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
 
 
 def objects(folder: Path) -> dict[str, Path]:

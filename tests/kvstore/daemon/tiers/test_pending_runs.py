@@ -7,7 +7,7 @@ from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
 from kvferry.kvstore.objects.rechecks import Rechecks
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
-from tests.kvstore.objects.test_runs import CHAINS, LAYOUT, MODEL
+from tests.kvstore.objects.chains import CHAINS, LAYOUT, MODEL
 
 
 async def test_upload_queue_follows_the_cached_blocks_and_detects_evictions_during_an_upload(run_seed):

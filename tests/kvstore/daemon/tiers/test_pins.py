@@ -6,7 +6,7 @@ import time
 import pytest
 
 from kvferry.common.protocol.tail_keys import mark_tail
-from kvferry.control import Acquire, Lease, ListPrompts, PinPrompt
+from kvferry.control import Lease
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.tiers import keeper
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES
@@ -14,6 +14,7 @@ from kvferry.kvstore.pool.pin_file import SavedPin, parse_pins
 from kvferry.proto.codec import api
 from kvferry.types import Pin
 from tests.kvstore.daemon.conftest import POOL, chain, restart
+from tests.kvstore.daemon.tiers.pinning import flush_memory, list_prompts, pin
 from tests.workers.conftest import wait_until
 
 KEYS = chain("prompt", 6)
@@ -28,24 +29,10 @@ def worker(start_sidecar, attach, tmp_path, monkeypatch):
     return attach(start_sidecar(store_bytes="128KiB", disk_dir=tmp_path / "disk", disk_bytes="256KiB"))
 
 
-def pin(worker, keys, kind):
-    return worker.sidecar.call(api.PIN_PROMPT, PinPrompt(keys[-1].hex()[:10], kind), POOL)
-
-
-def list_prompts(worker, **options):
-    listed = worker.sidecar.call(api.LIST_PROMPTS, ListPrompts("", 0, **options), POOL).prompts
-    return {each.key: (each.blocks, each.pin) for each in listed}
-
-
 def store(worker, keys, **options):
     written = wait_until(lambda: worker.status().disk).written
     worker.store(keys, **options)
     wait_until(lambda: worker.status().disk.written >= written + len(keys))
-
-
-def flush_memory(worker, num_blocks=32):
-    worker.call(api.ACQUIRE, Acquire("big/prefill", (), num_blocks))
-    worker.call(api.RELEASE, "big/prefill")
 
 
 def test_pins_of_prefixes_and_their_sliding_window_blocks_survive_a_restart(worker, attach, tmp_path):

@@ -5,12 +5,9 @@ import pytest
 
 from kvferry.kvstore.eviction.adaptive.history import SHAPE, History
 from kvferry.kvstore.holds import Block
+from tests.kvstore.eviction.adaptive.prompts import make_keys
 
 KINDS = ("reused", "extended", "branch", "last", "tail")
-
-
-def make_keys(prompt):
-    return [prompt[: place + 1].encode().ljust(16) for place in range(len(prompt))]
 
 
 class Recorder(History):

@@ -5,7 +5,7 @@ import pytest
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction.adaptive.policy import Adaptive
 from kvferry.kvstore.pool import BlockPool
-from tests.kvstore.eviction.adaptive.test_history import make_keys
+from tests.kvstore.eviction.adaptive.prompts import make_keys
 
 
 class Rig:

@@ -16,8 +16,8 @@ from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.sglang import abort_route as sglang_route
 from kvferry.router.backends.vllm import abort_route as vllm_route
 from tests.fakes.cluster import eventually, serving, stream_events
+from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import FakeVllm, listening
-from tests.router.backends.sglang.test_backend import FakeSglang
 from tests.support.redis_server import RedisServer
 
 KEYS = """

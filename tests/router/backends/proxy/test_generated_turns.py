@@ -26,7 +26,7 @@ from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import Role
-from tests.router.backends.proxy.test_tokenizing import build_chat, needs_core
+from tests.router.backends.proxy.chats import build_chat, needs_core
 
 pytestmark = needs_core
 

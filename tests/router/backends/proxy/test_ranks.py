@@ -13,9 +13,9 @@ from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.config import Placement
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.data_parallel import DataParallelVllm
+from tests.fakes.sglang import serve_pair
 from tests.fakes.vllm import VllmCluster, listening
-from tests.router.backends.sglang.test_backend import serve_pair
-from tests.router.backends.vllm.test_cache_feed import store
+from tests.fakes.vllm_events import store
 
 TURN = 256
 KEY = "an-admin-key-for-the-tests"

@@ -11,14 +11,12 @@ import numpy as np
 import pytest
 
 from kvferry.keys import Fingerprint, block_keys
-from kvferry.router import native
 from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.request.tokens import hash_keys, parse_tokens, to_tokens
-
-needs_core = pytest.mark.skipif(not native.prompts, reason="needs the native core")
+from tests.router.backends.proxy.chats import build_chat, needs_core
 
 DOCUMENT = " ".join(f'wörd{index} "語"\n' for index in range(3000))
 
@@ -49,11 +47,6 @@ class Engine:
         tokens = await self.tokenizer.tokenize(self, read(json.dumps(body).encode()), {}, seconds)
         assert tokens.tolist() == self.encode(body)
         return self.num_bytes
-
-
-def build_chat(*texts, role_first=True):
-    messages = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
-    return messages if role_first else [dict(reversed(each.items())) for each in messages]
 
 
 @needs_core

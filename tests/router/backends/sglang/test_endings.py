@@ -1,4 +1,4 @@
-"""Which of SGLang's errors are retried, over fake servers without the plug-in. tests/sglang/test_endings.py has real ones."""
+"""Which of SGLang's errors are retried, over fake servers without the plug-in. tests/sglang/request has real ones."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from aiohttp.test_utils import RawTestServer
 
 from kvferry.config import Engine
 from tests.fakes.cluster import eventually, serving
-from tests.router.backends.sglang.test_backend import FakeSglang, send_typed_events, serve_pair
+from tests.fakes.sglang import FakeSglang, send_typed_events, serve_pair
 
 PATHS = ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
 WAITED = "Request waiting timeout reached."

@@ -1,4 +1,4 @@
-"""SGLang's KV events, as the router reads them. tests/sglang/test_up.py checks them against a real server."""
+"""SGLang's KV events, as the router reads them. tests/sglang/recipes/test_up.py checks them against a real server."""
 
 import pytest
 

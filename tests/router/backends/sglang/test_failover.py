@@ -11,8 +11,8 @@ from kvferry.config import Engine
 from kvferry.workers.sglang.request.chat_ids import HEADER, ChatIds
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.failover import merge
+from tests.fakes.sglang import FakeSglang
 from tests.fakes.token_engine import _TOKENIZER, PROMPT, TEXT
-from tests.router.backends.sglang.test_backend import FakeSglang
 
 CHAT = {"messages": [{"role": "user", "content": "Tell me"}], "stream": True, "stream_options": {"include_usage": True}}
 NUM_TOKENS = 20

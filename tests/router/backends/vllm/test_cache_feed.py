@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,24 +13,9 @@ from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
+from tests.fakes.vllm_events import PROMPT, SIZE, make_event, store
 
-SIZE = 32
-PROMPT = "0123456789abcdef" * 16
 GOLDEN = [-2478236613047387908, -4448182167542504124]
-
-
-def make_event(kind, **fields):
-    return type(kind, (SimpleNamespace,), {})(medium="GPU", lora_name=None, **fields)
-
-
-def store(text, index, salt=""):
-    """Return vLLM's event for one block of a prompt with a token for each byte."""
-    name, parent = (hash((salt, text[: end * SIZE])) for end in (index + 1, index))
-    fields = {"token_ids": list(text[index * SIZE : (index + 1) * SIZE].encode()), "block_size": SIZE}
-    extra_keys = [(salt,) if salt and not index else None]
-    return make_event(
-        "BlockStored", block_hashes=[name], parent_block_hash=parent if index else None, extra_keys=extra_keys, **fields
-    )
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -4,7 +4,7 @@ import pytest
 
 from kvferry.router.backends.vllm.overlap import Obstacle, Overlap, Route, is_at
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
-from tests.router.scheduling.test_scheduler import Fleet
+from tests.router.scheduling.modelled_fleet import Fleet
 
 PLACE = {
     "remote_engine_id": "e",

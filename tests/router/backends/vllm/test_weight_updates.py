@@ -1,4 +1,4 @@
-"""How the router follows vLLM's weight versions and failed updates. tests/vllm/test_weights_guide.py uses real engines."""
+"""How the router follows vLLM's weight versions and failed updates. tests/vllm/identity uses real engines."""
 
 import asyncio
 

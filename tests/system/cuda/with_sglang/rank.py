@@ -15,7 +15,7 @@ from kvferry.workers.sglang.handoff.decode import DecodeManager
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.prefill import PrefillManager
 from kvferry.workers.sglang.handoff.writer import PageWriter
-from tests.sglang import state_handoffs, state_pools
+from tests.sglang.cache import state_handoffs, state_pools
 from tests.system.cuda.conftest import GPU
 from tests.system.cuda.kernels import busy_gpu, queue, view_on_host
 

@@ -11,7 +11,7 @@ from kvferry.common.protocol.audits import VERSION, Action, Engine, Order, Sketc
 from kvferry.workers.sglang.audit.reading import Reading
 from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
 from kvferry.workers.sglang.compat import audit_holds
-from tests.sglang.state_pools import MODELS
+from tests.sglang.cache.state_pools import MODELS
 from tests.system.cuda.conftest import GPU
 from tests.system.cuda.kernels import busy_gpu
 from tests.system.cuda.with_sglang.rank import build_pools

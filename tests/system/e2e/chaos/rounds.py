@@ -17,7 +17,7 @@ from tests.system.e2e.chaos.plan import Fault, Kind, adapt_to_vllm, plan
 from tests.system.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.system.e2e.cluster_process import ClusterProcess, children, command_line, started
 from tests.system.e2e.load import LONGEST_ASK, Load, Tally, make_asks, put_under_load
-from tests.vllm.engines import ENVIRONMENT
+from tests.vllm.support.engines import ENVIRONMENT
 
 __all__ = ["CLIENTS", "Result", "Round", "play", "rounds"]
 

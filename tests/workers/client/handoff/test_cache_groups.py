@@ -14,7 +14,7 @@ from kvferry import CacheArray, CacheGroup, errors
 from kvferry.types import Path
 from kvferry.workers.client.handoff import transfer
 from tests.fakes.device import EmulatedDevice
-from tests.workers.client.handoff.test_handoff import assert_slots_returned
+from tests.workers.client.handoff.slots import assert_slots_returned
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 NUM_BLOCKS = 40

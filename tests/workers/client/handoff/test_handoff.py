@@ -9,6 +9,7 @@ from kvferry import errors
 from kvferry.proto.codec import api
 from kvferry.workers.client.handoff import transfer
 from tests.fakes.device import EmulatedDevice
+from tests.workers.client.handoff.slots import assert_slots_returned
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 BLOCK_BYTES = SPEC.layout.block_bytes
@@ -25,11 +26,6 @@ def pair(connect, target):
     caches = connect().register(SOURCE), connect().register(target)
     yield caches
     assert_slots_returned(*caches)
-
-
-def assert_slots_returned(*caches):
-    pools = [cache._session.memory.slots for cache in caches]
-    wait_until(lambda: all(pool.num_free == pool.num_slots for pool in pools))
 
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])

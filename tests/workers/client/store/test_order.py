@@ -21,7 +21,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.workers.session.holds import Hold
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing import markers
-from tests.workers.client.store.test_values import BLOCK, SMALL, count_on_disk, make
+from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
 from tests.workers.conftest import SPEC, run, wait_until
 
 OLD = make(2 * BLOCK, 1)

@@ -3,7 +3,6 @@
 import array
 import hashlib
 import json
-import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,18 +19,8 @@ from kvferry.proto.codec import api
 from kvferry.workers.client.store import values
 from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
 from kvferry.workers.session.holds import Hold
+from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
 from tests.workers.conftest import SPEC, random_kv, run, wait_until
-
-BLOCK = 4096
-SMALL = {"value_block_bytes": BLOCK}
-
-
-def make(nbytes, seed=0):
-    return random.Random(seed).randbytes(nbytes)
-
-
-def count_on_disk(sidecar):
-    return (disk := sidecar.status("store0").disk) and disk.blocks
 
 
 @pytest.mark.parametrize("spec", [None, SPEC])

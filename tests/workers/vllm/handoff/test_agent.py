@@ -18,7 +18,6 @@ from kvferry.config import PathPolicy
 from kvferry.control import HandOver
 from kvferry.errors import DeadlineExceededError, PeerUnavailableError, StaleGrantError
 from kvferry.handoff import HandoffReport
-from kvferry.layout import Axis
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
 from kvferry.types import BlockId, RequestId, Role
@@ -26,13 +25,12 @@ from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
-from tests.kvstore.daemon.handoff.test_outgoing import TICKET
+from tests.fakes.transfer_engine import TICKET
+from tests.kvstore.daemon.cluster import ORDER
 from tests.support.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
 
 R = RequestId("r")
 HEADS = 4
-ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
-"""As vLLM's caches lie."""
 
 
 async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_still_write_to_them(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from kvferry.transfer.exchange.messages import Offer, Pages, PageState
 from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.sends import Tick
 from kvferry.workers.vllm.handoff.params import Renewals
-from tests.kvstore.daemon.handoff.test_outgoing import TICKET
+from tests.fakes.transfer_engine import TICKET
 
 
 @pytest.mark.parametrize(("queued_seconds", "expiry"), [(0, 60), (200, 255), (10_000, 600)])

@@ -1,4 +1,4 @@
-"""The parts of KV identity that need no vLLM. tests/vllm/test_kv_reuse.py covers them end to end."""
+"""The parts of KV identity that need no vLLM. tests/vllm/identity/test_kv_reuse.py covers them end to end."""
 
 from types import SimpleNamespace
 
@@ -24,6 +24,7 @@ from kvferry.workers.vllm.identity.weights import (
 from kvferry.workers.vllm.metadata import digest_of
 from kvferry.workers.vllm.settings import settings_of
 from tests.fakes.vllm_config import attention_layer, engine_config
+from tests.workers.vllm.identity.fake_model import Model
 
 PLAIN = digest_of([1, 2, 3])
 A, B = (WeightIdentity(Origin.CHECKPOINT, revision) for revision in "ab")
@@ -136,15 +137,6 @@ def test_images_are_identified_by_content():
     engine.cache_config.enable_prefix_caching = False  # vLLM then numbers the images
     identify = MediaHasher(engine).identify
     assert identify(image_request("2", 1)) == identify(image_request("1", 1)) != identify(image_request("1", 2))
-
-
-class Model(torch.nn.Linear):
-    def load_weights(self, weights):
-        loaded = set()
-        for name, tensor in weights:
-            self.get_parameter(name).data.copy_(tensor)
-            loaded.add(name)
-        return loaded
 
 
 @pytest.fixture

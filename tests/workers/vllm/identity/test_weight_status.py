@@ -14,7 +14,7 @@ from kvferry.workers.vllm.identity.status import CoreStatus, WeightStatusMiddlew
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from tests.fakes.vllm_config import engine_config
-from tests.workers.vllm.identity.test_identity import Model
+from tests.workers.vllm.identity.fake_model import Model
 
 METHODS = ("reload_weights", "start_weight_update", "start_draft_weight_update", "update_weights", "finish_weight_update")
 

@@ -7,9 +7,9 @@ from kvferry.keys import block_keys
 from kvferry.proto.codec import api
 from kvferry.types import Pin
 from kvferry.workers.vllm.cache.groups import Group, Groups
-from tests.kvstore.daemon.test_sidecar import call, cluster_in
+from tests.kvstore.daemon.cluster import call, cluster_in
 from tests.support.daemons import FINGERPRINT, eventually
-from tests.workers.vllm.store.test_prompt_store import SIZE, STORE_BYTES, Engine
+from tests.workers.vllm.store.store_rig import SIZE, STORE_BYTES, Engine
 
 WINDOW = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE)])
 PROMPT = range(5 * SIZE + 1)

@@ -20,10 +20,10 @@ from kvferry.workers.vllm import metadata
 from kvferry.workers.vllm.store import index, scheduler
 from kvferry.workers.vllm.store.chains import Chains
 from tests.fakes.vllm_store import make_request
-from tests.kvstore.daemon.test_sidecar import call, cluster_in
+from tests.kvstore.daemon.cluster import call, cluster_in
 from tests.support.daemons import FINGERPRINT, Control
 from tests.workers.vllm.handoff.device_ranks import CACHE, DeviceRank
-from tests.workers.vllm.store.test_prompt_store import SIZE, WHOLE, Engine, wait_for_counts
+from tests.workers.vllm.store.store_rig import SIZE, WHOLE, Engine, wait_for_counts
 
 NUM_OLD = 640
 NUM_NEW = 10

@@ -14,8 +14,8 @@ from kvferry.common.protocol.trails import ACTION_HEADER, Action, Computation, O
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.scheduling.estimates.fits import Ratio
 from tests.fakes.cluster import eventually, stream_events
+from tests.fakes.counting_engine import CountingEngine
 from tests.fakes.pools import fake_pool
-from tests.router.backends.proxy.test_live_moves import CountingEngine
 
 OTHER_CONNECTOR = {"do_remote_prefill": True, "remote_request_id": "kv"}
 KEPT = OTHER_CONNECTOR | {"remote_host": "127.0.0.1", "remote_port": 1, "remote_other_ranks": []}

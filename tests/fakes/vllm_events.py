@@ -1,0 +1,20 @@
+"""Builds vLLM's KV cache events without vLLM."""
+
+from types import SimpleNamespace
+
+SIZE = 32
+PROMPT = "0123456789abcdef" * 16
+
+
+def make_event(kind, **fields):
+    return type(kind, (SimpleNamespace,), {})(medium="GPU", lora_name=None, **fields)
+
+
+def store(text, index, salt=""):
+    """Return vLLM's event for one block of a prompt with a token for each byte."""
+    name, parent = (hash((salt, text[: end * SIZE])) for end in (index + 1, index))
+    fields = {"token_ids": list(text[index * SIZE : (index + 1) * SIZE].encode()), "block_size": SIZE}
+    extra_keys = [(salt,) if salt and not index else None]
+    return make_event(
+        "BlockStored", block_hashes=[name], parent_block_hash=parent if index else None, extra_keys=extra_keys, **fields
+    )

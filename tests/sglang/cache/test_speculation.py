@@ -1,0 +1,73 @@
+"""EAGLE on real SGLang: a drafter's KV is handed off, stored under keys that cover the next token, found and audited."""
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, get_place
+from tests.sglang.support.checks import PROMPTS, flush
+from tests.sglang.support.reference import Reference
+from tests.sglang.support.servers import PAGE_SIZE, wait_until
+from tests.support.tiny_models import tiny_eagle
+
+PAIR = ("prefill", "decode")
+
+
+@pytest.fixture(scope="module")
+def eagle(servers):
+    settings = {"algorithm": "EAGLE", "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
+    settings["draft-model-path"] = tiny_eagle(servers.directory / "drafter", is_for_sglang=True)
+    flags = [f"--speculative-{name}={value}" for name, value in settings.items()]
+    disk = f"--disk-dir={servers.directory / 'disk'}", "--disk-bytes=64MiB"
+    router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+    options = {"router": router, **servers.audit_options}
+    prefill = servers.start_instance(
+        "prefill", "prefill", *flags, "--chunked-prefill-size=128", has_store=True, disk=disk, **options
+    )
+    decode = servers.start_instance("decode", "decode", *flags, **options)
+    servers.verify_fleet(prefill, decode)
+    return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), url=router.url)
+
+
+def draw(seed, length):
+    return random.Random(seed).choices(range(256), k=length)
+
+
+def test_speculative_decoding_gives_the_tokens_of_the_target_model(eagle, model):
+    Reference(model, PROMPTS[4:7]).check_pair(eagle.prefill, eagle.decode)
+
+
+@pytest.mark.healthy_fleet
+def test_kvferry_verify_passes_with_speculative_decoding(eagle):
+    check_passes(eagle.url, ("hand-off", "speed", "memory", "disk", "load"))
+
+
+def test_eagle_page_keys_include_the_next_token_and_the_admin_api_finds_and_evicts_the_pages(eagle):
+    prompt = draw("stored", 20 * PAGE_SIZE + 5)
+    branch = [*prompt[: 20 * PAGE_SIZE], prompt[20 * PAGE_SIZE] ^ 1, 7, 7]
+    eagle.prefill.generate(prompt, 1).raise_for_status()
+    wait_until(lambda: count_stored(eagle.url, prompt) == 2 * 20, "the prompt is in memory and on disk", 30)
+    assert count_stored(eagle.url, branch) == 2 * 19
+    for tokens, num_pages in (prompt, 20), (branch, 19):
+        flush(eagle.prefill)
+        assert eagle.prefill.generate(tokens, 1).json()["meta_info"]["cached_tokens"] == num_pages * PAGE_SIZE
+    call(eagle.url, "EvictPrefix", prefix={"token_ids": prompt})
+    assert count_stored(eagle.url, prompt) < 2 * 20
+
+
+@pytest.mark.parametrize(("kind", "layer"), [("draft bit", "draft layer 0"), ("draft inputs", "metadata")])
+def test_audit_locates_corruption_in_the_draft_models_kv_and_inputs(servers, eagle, kind, layer):
+    with servers.planting(when="received", kind=kind, layer=0, block=2):
+        assert get_place(audit(eagle.url, PAIR, draw(kind, 48))) == ("decode", 0, layer, 2, "hand-off")
+
+
+def test_drafter_on_one_side_only_is_named(eagle, servers):
+    plain = servers.start_instance("plain", "decode", router=eagle.router).wait()
+    try:
+        cause = "--speculative-algorithm: EAGLE drafter here, no draft model there"
+        wait_until(lambda: cause in eagle.router.get("/ready").text, "the router names the drafter")
+    finally:
+        plain.kill()
+        plain.sidecar.kill()
+        wait_until(lambda: eagle.router.get("/ready").json()["whole"], "the instance has left")

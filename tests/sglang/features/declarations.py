@@ -1,0 +1,91 @@
+"""Compares the adapter's declarations with the installed SGLang. It runs in SGLang's environment, and takes a model's path."""
+
+import os
+import pickle
+import sys
+from importlib import import_module
+from types import FunctionType, SimpleNamespace
+from unittest import TestCase, mock
+
+from kvferry.errors import ConfigError
+from kvferry.workers.engine_check import Need, find_missing
+from kvferry.workers.features.declarations import list_needs
+from kvferry.workers.features.journal import find_journal
+from kvferry.workers.sglang.features import ADAPTER
+from tests.support.engine_names.losses import list_unnoticed
+
+
+def list_patched():
+    """Return the names of the functions and methods in SGLang's modules whose code is kvferry's."""
+    patched = set()
+    for module in [module for name, module in sys.modules.items() if name.startswith("sglang.")]:
+        classes = [each for each in vars(module).values() if issubclass(type(each), type)]
+        for owner in (module, *classes):
+            functions = {name: each for name, each in vars(owner).items() if type(each) is FunctionType}
+            patched.update(name for name, each in functions.items() if each.__globals__.get("__name__", "").startswith("kvferry"))
+    return patched
+
+
+def configure(*flags):
+    from sglang.srt.server_args import prepare_server_args
+
+    server_args = prepare_server_args([f"--model-path={sys.argv[1]}", "--device=cpu", "--attention-backend=torch_native", *flags])
+    server_args.resolve_once()
+    return server_args
+
+
+def check_unconfigured():
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    configure()
+    configure("--disaggregation-mode=prefill", "--disaggregation-transfer-backend=mooncake")
+    hooked = [target.rpartition(".")[2] for target in HookRegistry._hooks]
+    assert sorted(hooked) == ["get_weight_update_handlers", "resolve_once"], hooked
+    assert not list_patched(), list_patched()
+    assert find_journal() is None
+
+
+def check_core_alone():
+    os.environ["KVFERRY_FEATURES"] = "core"
+    configure("--disaggregation-mode=prefill", "--disaggregation-transfer-backend=kvferry")
+    assert list_patched() == {"__init__", "_init_kv_manager", "_missing_", "get_kv_class"}, list_patched()
+
+
+def check_ray_actors():
+    for backend, num_loads in (("mooncake", 0), ("kvferry", 2)):
+        sent = pickle.dumps(
+            configure("--use-ray", "--disaggregation-mode=decode", f"--disaggregation-transfer-backend={backend}")
+        )
+        with mock.patch("sglang.srt.plugins.load_plugins") as load_plugins:
+            pickle.loads(pickle.dumps(pickle.loads(sent)))  # noqa: S301
+        assert load_plugins.call_count == num_loads
+
+
+def check_unequal_ranks():
+    from kvferry.workers.sglang.startup import scheduler
+
+    rank = SimpleNamespace(queue=SimpleNamespace(scheduler=None))
+    with (
+        mock.patch.multiple(scheduler, gather=lambda _, own: [own, own | {"audits"}], gather_stages=lambda own: [own]),
+        TestCase().assertRaisesRegex(ConfigError, "only some have audits"),  # noqa: PT027 - This environment lacks pytest.
+    ):
+        scheduler.require_equal_features(rank)
+
+
+def check_names():
+    needs = list_needs(ADAPTER.core)
+    for feature in ADAPTER.features:
+        needs += (*feature.needs, *list_needs(feature.parts))
+    missing = find_missing({Need(need.name, "") for need in needs if "._kvferry_" not in need.name})
+    assert not missing, [need.name for need in missing]
+    unnoticed = list_unnoticed(ADAPTER)
+    assert not unnoticed, unnoticed
+
+
+if __name__ == "__main__":
+    import_module("tests.sglang.support.imports")
+    check_names()
+    check_unconfigured()
+    check_core_alone()
+    check_ray_actors()
+    check_unequal_ranks()

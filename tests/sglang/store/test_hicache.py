@@ -1,0 +1,91 @@
+"""SGLang instances share prefixes through the store. A failed read is recomputed, so every test asserts the storage hits."""
+
+import random
+import time
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from tests.sglang.support.servers import build_hicache_arguments, http, wait_until
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
+
+pytestmark = pytest.mark.timeout(1200)
+
+ADMIN_KEY = "test"  # SGLang disables weight updates without one.
+NUM_STORED = 288  # the full pages of a 300-token prompt
+
+
+@pytest.fixture(scope="module")
+def instances(servers):
+    directory = servers.start_router("directory").directory
+    started = []
+    for name in "ab":
+        sidecar = servers.start_sidecar(name, f"--directory={directory}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
+        server = servers.start_sglang(name, *build_hicache_arguments(sidecar.socket_dir), f"--admin-api-key={ADMIN_KEY}")
+        server.sidecar = sidecar
+        started.append(server)
+    return [server.wait() for server in started]
+
+
+def post_as_admin(server, path, **body):
+    return http.post(server.url + path, json=body, headers={"Authorization": f"Bearer {ADMIN_KEY}"})
+
+
+def count_hits(server, checkpoint, seed):
+    """Generate from an empty local cache, compare with transformers, and return the number of tokens read from the store."""
+    wait_until(lambda: post_as_admin(server, "/flush_cache").is_success, "the cache is flushed")
+    prompt = random.Random(seed).choices(range(VOCAB_SIZE), k=300)
+    response = server.generate(prompt).json()
+    logits = AutoModelForCausalLM.from_pretrained(checkpoint)(torch.tensor([prompt + response["output_ids"]])).logits
+    assert response["output_ids"] == logits[0, -9:-1].argmax(-1).tolist()
+    return (response["meta_info"].get("cached_tokens_details") or {}).get("storage", 0)
+
+
+def assert_shared(writer, reader, checkpoint, name):
+    """Each attempt has a new prompt, so that the reader cannot hit what it stored itself."""
+    for seconds in 1.5, 3, 6, 12:  # until the directory lists the writer's blocks
+        assert count_hits(writer, checkpoint, f"{name} {seconds}") == 0
+        time.sleep(seconds)
+        if count_hits(reader, checkpoint, f"{name} {seconds}") == NUM_STORED:
+            return
+    pytest.fail("the reader never hit the writer's prefix")
+
+
+def update_weights(server, checkpoint, **fields):
+    wait_until(lambda: post_as_admin(server, "/flush_cache").is_success, "the server is idle")
+    post_as_admin(server, "/update_weights_from_disk", model_path=str(checkpoint), **fields).raise_for_status()
+
+
+def test_second_instance_hits_the_store(instances, model):
+    assert_shared(*instances, model, "second")
+
+
+def test_restarted_instance_hits_the_store(instances, model):
+    server = instances[0]
+    assert count_hits(server, model, "restart") == 0
+    wait_until(lambda: count_hits(server, model, "restart") == NUM_STORED, "the prefix is stored")
+    server.kill()
+    assert count_hits(server.start().wait(), model, "restart") == NUM_STORED
+
+
+def test_requests_survive_a_sidecar_restart(instances, model):
+    server = instances[1]
+    server.sidecar.kill()
+    assert count_hits(server, model, "sidecar") == 0
+    server.sidecar.start().wait()
+    wait_until(lambda: count_hits(server, model, "sidecar") == NUM_STORED, "the store is used again")
+
+
+def test_updated_weights_never_hit_older_kv(instances, model, tmp_path):
+    server = instances[0]
+    updated = tiny_llama(tmp_path / "updated", seed=1)
+    wait_until(lambda: count_hits(server, model, "update") == NUM_STORED, "the prefix is stored")
+    update_weights(server, updated)
+    assert [count_hits(server, updated, "update") for _ in range(2)] == [0, 0]
+    assert "the weights are unidentified" in server.log.read_text()
+    update_weights(server, updated, weight_version="step-1")
+    assert count_hits(server, updated, "update") == 0
+    wait_until(lambda: count_hits(server, updated, "update") == NUM_STORED, "the named weights use the store")
+    update_weights(server, model, weight_version="default")
+    assert count_hits(server, model, "update") == NUM_STORED
