@@ -14,7 +14,7 @@ from kvferry.router.admin.control.fleet import Member, list_pools
 from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.direct_savings import suggest_direct_path
 from kvferry.router.admin.health import Health, describe_rejected_key, describe_state, get_severity, list_node_warnings
-from kvferry.router.admin.views import is_whole
+from kvferry.router.admin.views import explain_readiness, is_whole
 from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.coverage import assess_models
@@ -98,8 +98,6 @@ def describe_cluster(
     problems += [("warning", "", text) for text in cluster.shared.faults.warnings]
     is_loading = any(each.name in loading.names and each.state != "ready" for each in instances)
     is_first_start = is_loading and not any(map(loading.was_paired, models))
-    if not (registry.is_ready() or registry.is_directory_only() or is_first_start):
-        problems.append(("error", "", "No instances are ready to serve requests."))
     outages = set()
     for model, coverage in models.items():
         if (gap := coverage.why) and not loading.is_awaited(model):
@@ -107,6 +105,8 @@ def describe_cluster(
             problems.append(("error", "", sentence))
             if coverage.is_outage:
                 outages.add(sentence)
+    if not (registry.is_ready() or registry.is_directory_only() or is_first_start or outages):
+        problems.append(("error", "", f"Requests cannot be served: {redact(explain_readiness(registry) or '')}."))
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]

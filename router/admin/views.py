@@ -59,9 +59,14 @@ def readiness(members: Registry, directory_error: KvferryError | None, others: W
     }
 
 
+def explain_readiness(registry: Registry) -> str | None:
+    """Return the ``why`` of ``/ready``."""
+    return _explain_degradation(registry, registry.statuses(), registry.incompatible())
+
+
 def is_whole(registry: Registry) -> bool:
     """Return whether nothing is degraded, which includes a router that only observes KV stores."""
-    return registry.is_directory_only() or _explain_degradation(registry, registry.statuses(), registry.incompatible()) is None
+    return registry.is_directory_only() or explain_readiness(registry) is None
 
 
 def state(

@@ -95,6 +95,10 @@ def _print_errors(console: Console, errors: Sequence[pb.ErrorCount]) -> None:
 def _print_warnings(console: Console, snapshot: Snapshot) -> None:
     lines = [styled(each.message, "red" if each.severity == "error" else "") for each in snapshot.cluster.warnings]
     lines.extend(map(styled, snapshot.traffic.advice))
+    # The router warns of every instance that is not ready, unless it is still loading.
+    warned = {each.instance for each in snapshot.cluster.warnings}
+    loading = [each for each in snapshot.instances if each.state != "ready" and each.name not in warned]
+    lines.extend(styled(f"{each.name} is not ready yet: {each.cause}".removesuffix(": ")) for each in loading)
     console.print()
     console.print(styled("Needs attention", "bold") if lines else "Nothing needs attention.")
     for line in lines[:_MAX_ROWS]:

@@ -10,6 +10,7 @@ from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.fleet_status.snapshot import Health, Snapshot
 from kvferry.cli.fleet_status.tables import print_snapshot
 from kvferry.proto import admin_pb2 as pb
+from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import REQUEST, vllm_cluster
 
 
@@ -44,6 +45,29 @@ async def test_status_needs_only_a_viewer_key(tmp_path, monkeypatch, capsys):
         assert "key" in capsys.readouterr().err
         monkeypatch.setenv("KVFERRY_ADMIN_KEY", "secret-viewer")
         assert await run_status(router) == 0
+
+
+async def test_status_names_the_missing_role_of_a_fleet_whose_instances_are_ready(capsys):
+    async with vllm_cluster([{}], [{}]) as fleet, serving([], wait_ready=False, prefill=(fleet.prefill[0].url,)) as router:
+        records = router.router.cluster.registry.records
+        await eventually(lambda: any(each.is_ready for each in records.values()), "the instance is ready")
+        assert await run_status(router) == 1
+    text = capsys.readouterr().out
+    assert text.startswith("Not serving: 1 of 1 instance ready")
+    [problem] = [line for line in text.splitlines() if line.startswith("- ")]
+    assert "has no decode instance, so its requests cannot be served" in problem
+
+
+async def test_status_says_what_an_empty_fleet_lacks(capsys):
+    async with serving([], wait_ready=False) as router:
+        assert await run_status(router) == 1
+    assert "Requests cannot be served: no compatible prefill/decode pair is registered." in capsys.readouterr().out
+
+
+def test_status_names_an_instance_that_is_still_loading(capsys):
+    instances = [pb.Instance(name="d", state="ready"), pb.Instance(name="p", state="no_engine")]
+    print_snapshot(new_console(), Snapshot(pb.GetClusterResponse(), instances, pb.GetTimeSeriesResponse()))
+    assert capsys.readouterr().out.endswith("Needs attention\n- p is not ready yet\n")
 
 
 @pytest.mark.parametrize(
