@@ -6,6 +6,7 @@ import asyncio
 import json
 import secrets
 import shlex
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from rich.console import Console
 from kvferry.common.protocol.audits import KEY_VARIABLE
 from kvferry.common.terminal import create_console, join_lines
 from kvferry.config import Engine, UpCommandConfig, UpConfig
+from kvferry.config.status import StatusConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port, processes
 from kvferry.launch.gpus import list_gpus, place_on_gpus
@@ -62,9 +64,9 @@ def run(config: UpCommandConfig) -> int:
     async def until_interrupted(running: RunningCluster) -> int:
         # A key that the user chose may be long-lived, so it is not printed.
         link = f"{running.url}/admin" + ("" if config.admin_key else f"#key={key}")
-        _print_banner(
-            console, running, {"OpenAI base URL": f"{running.url}/v1", "dashboard": link, "gRPC admin API": address, **details}
-        )
+        addresses = {"OpenAI base URL": f"{running.url}/v1", "dashboard": link, "gRPC admin API": address, **details}
+        commands = list_next_commands(running.url, running.model, "YOUR_KEY" if config.admin_key else key)
+        _print_banner(console, addresses, commands)
         await asyncio.Event().wait()
         return 0
 
@@ -87,14 +89,33 @@ def _list_engine_urls(specs: Sequence[ProcessSpec]) -> dict[str, str]:
     }
 
 
-def _print_banner(console: Console, running: RunningCluster, addresses: Mapping[str, str]) -> None:
-    """Print the cluster's addresses and a sample request."""
+def list_next_commands(url: str, model: str, key: str) -> list[str]:
+    """Return shell commands that send a request, show the cluster's status and verify it."""
     question = [{"role": "user", "content": "What is a KV cache?"}]
-    body = json.dumps({"model": running.model, "messages": question, "max_tokens": 60, "temperature": 0})
+    body = json.dumps({"model": model, "messages": question, "max_tokens": 60, "temperature": 0})
+    program = _format_program()
+    flag = "" if url == StatusConfig().router else f" --router {shlex.quote(url)}"
+    endpoint = shlex.quote(f"{url}/v1/chat/completions")
+    return [
+        f"curl {endpoint} -H 'content-type: application/json' -d {shlex.quote(body)}",
+        f"{program} status{flag}",
+        f"KVFERRY_ADMIN_KEY={key} {program} verify{flag}",
+    ]
+
+
+def _format_program() -> str:
+    """Return the command that starts this kvferry in a shell with any working directory and PATH."""
+    script = Path(sys.argv[0]).absolute()
+    words = [str(script)] if script.name == "kvferry" else [sys.executable, "-m", "kvferry.cli"]
+    return shlex.join(words)
+
+
+def _print_banner(console: Console, addresses: Mapping[str, str], commands: Sequence[str]) -> None:
     lines = [
         *(f"{label:<16} {value}" for label, value in addresses.items()),
         "",
-        f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d {shlex.quote(body)}",
+        "In another terminal, send a request, show the status, and check the hand-offs:",
+        *commands,
         "",
         "Press Ctrl-C to stop.",
     ]
