@@ -30,7 +30,7 @@ class Check(Enum):
 class VerifyConfig(AdminClientOptions):
     """Compare the KV on every route of a running fleet with its source and a recomputation. Needs the admin key."""
 
-    router: str = option("http://127.0.0.1:8000", "Router whose vLLM or SGLang instances to check.", values.parse_url)
+    router: str = option("http://127.0.0.1:8000", "Router whose instances to check.", values.parse_url)
     report: Path | None = option(
         None,
         "Write the results, versions and settings to this file: JSON if it ends in .json, and otherwise an HTML page. "

@@ -175,12 +175,10 @@ def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
     instances = [each.monitor.instance for each in targets]
     if len(targets) > 2 or not (request.token_ids or len(targets) == 1):
         raise InvalidRequestError("instances: name at most two, or exactly one to describe it", field="instances")
-    if not 0 <= request.abort_after_seconds <= CALL_SECONDS or (request.abort_after_seconds and len(targets) == 1):
-        what = f"abort_after_seconds: must be at most {CALL_SECONDS:.0f}, and needs a pair"
-        raise InvalidRequestError(what, field="abort_after_seconds")
+    validate_abort(request)
     if len(targets) == 1 and request.token_ids and targets[0].is_sglang and not instances[0].role.prefills:
         raise InvalidRequestError("instances: an SGLang decode instance cannot serve a prompt alone", field="instances")
-    if len(targets) == 2 and not _can_hand_off(Pair(*instances)):
+    if len(targets) == 2 and not can_hand_off(Pair(*instances)):
         raise InvalidRequestError("instances: must be a prefill instance and a compatible decode instance", field="instances")
     if request.keep_sketch and len(targets) != 1:
         raise InvalidRequestError("keep_sketch: needs exactly one instance", field="keep_sketch")
@@ -192,6 +190,12 @@ def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
         raise InvalidRequestError(what, field="next_turn_token_ids")
 
 
+def validate_abort(request: pb.AuditPromptRequest) -> None:
+    if not 0 <= request.abort_after_seconds <= CALL_SECONDS or (request.abort_after_seconds and len(request.instances) == 1):
+        what = f"abort_after_seconds: must be at most {CALL_SECONDS:.0f}, and needs a pair"
+        raise InvalidRequestError(what, field="abort_after_seconds")
+
+
 def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target], destination: Target | None) -> None:
     if not request.interruption and destination is None:
         return
@@ -200,13 +204,13 @@ def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target]
     if destination is None or len(targets) != 2 or not request.max_output_tokens:
         raise InvalidRequestError("interruption: needs a pair, a destination and max_output_tokens", field="interruption")
     pair = build_pair(targets[0], destination)
-    if not (_can_hand_off(pair) or (pair.is_aggregated and pair.decode.role.decodes)):
+    if not (can_hand_off(pair) or (pair.is_aggregated and pair.decode.role.decodes)):
         raise InvalidRequestError("destination: must be a compatible decode instance", field="destination")
     if request.interruption == "move" and destination.monitor is targets[1].monitor:
         raise InvalidRequestError("destination: a move needs another decode instance", field="destination")
 
 
-def _can_hand_off(pair: Pair) -> bool:
+def can_hand_off(pair: Pair) -> bool:
     ours = pair.prefill.kv_format
     theirs = pair.decode.kv_format
     has_roles = pair.prefill.role.prefills and pair.decode.role.decodes and not pair.is_aggregated
@@ -219,7 +223,7 @@ async def _describe(auditor: Auditor, target: Target) -> pb.EngineDescription:
     backend = auditor.find_backend(instance.name)
     description = pb.EngineDescription(**asdict(engine), num_dp_ranks=len(target.monitor.rank_loads))
     for record in backend.cluster.registry.records.values():
-        if record.is_ready and _can_hand_off(Pair(instance, record.instance)):
+        if record.is_ready and can_hand_off(Pair(instance, record.instance)):
             description.partners.append(record.instance.label)
         for each in record.features_off if record.instance.name == instance.name else ():
             description.features_off.add(feature=each.feature, reason=each.reason, expected=each.expected)

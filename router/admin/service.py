@@ -39,6 +39,7 @@ from kvferry.router.admin.link_reports import create_link_monitor
 from kvferry.router.admin.operations import OperationLog
 from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.record_eraser import RecordEraser
+from kvferry.router.admin.reference_checks import ReferenceChecks
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
@@ -117,6 +118,7 @@ class AdminService:
         self.features = FeatureTracker(cluster, (backend.vllm, backend.sglang), self.events)
         self.features.requires_audits = not is_unset(config.audit_rate)
         self._auditor = Auditor((backend.vllm, backend.sglang), get_audit_key)
+        self._reference_checks = ReferenceChecks(backend.reference, backend.tokenizers)
         self._findings = Findings(cluster, self.fleet, self._auditor, self.events)
         self.continuous_audit: ContinuousAudit | None = None
         if audit_rate := choose_rate(config.audit_rate, os.environ):
@@ -210,6 +212,8 @@ class AdminService:
             case "ProbeLinks":
                 response = await probe_links(self.links, request)
                 self._replies.clear()
+            case "AuditPrompt" if self._reference_checks.serves(request):
+                response = await self._reference_checks.check(request)
             case "AuditPrompt":
                 response = await audit_prompt(self._auditor, request)
             case "GetTimeSeries":

@@ -44,7 +44,7 @@ class CombinedBackend:
     """Sends a request to the reference workers if they serve its model and route, and otherwise to vLLM or SGLang."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
-        tokenizers = self._tokenizers = Tokenizers()
+        tokenizers = self.tokenizers = Tokenizers()
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
         self.vllm = VllmBackend(cluster, config, Session(cluster.running))
         self.sglang = SglangBackend(cluster, config, Session(cluster.running))
@@ -86,7 +86,7 @@ class CombinedBackend:
         """Return the token IDs for the body of a /tokenize request. Raises KvferryError."""
         if proxy := self._find_proxy(body["model"]):
             return await proxy.tokenize(body)
-        return (await reference_endpoints.tokenize(self.reference, self._tokenizers, to_json(body)))[1]
+        return (await reference_endpoints.tokenize(self.reference, self.tokenizers, to_json(body)))[1]
 
     def list_engine_caches(self) -> dict[str, EngineCache]:
         """Return the caches of the engines that allocate their own blocks, by instance label."""

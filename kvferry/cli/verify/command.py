@@ -18,7 +18,7 @@ from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.verify.jobs import Job, Progress
 from kvferry.cli.verify.report import build_report, render_html, render_json
 from kvferry.cli.verify.results import NOT_TESTED, OFF, RIGHT, SKIPPED, Row, has_passed, list_features_off, summarize
-from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, list_absent_tiers, plan_jobs
+from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, list_unplanned, plan_jobs
 from kvferry.cli.verify.session import Session
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
@@ -29,6 +29,7 @@ from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["run"]
 
+_ENGINES = ("vllm", "sglang", "reference")
 _STYLES = {RIGHT: "green", NOT_TESTED: "yellow", OFF: "cyan", SKIPPED: "cyan"}
 _INSTANCES_PER_JOB = 4  # So that the checks add little to any instance's load.
 _MAX_JOBS = 16
@@ -41,7 +42,7 @@ def run(config: VerifyConfig) -> int:
     """Return 0 if every check has passed, 130 if a signal has cut the checks short, and otherwise 1."""
     router = RouterApi(config.router, config)
     if not router.has_key:
-        hint = "Pass --admin-key-file, or set KVFERRY_ADMIN_KEY. `kvferry up` prints its key."
+        hint = "Pass --admin-key-file, or set KVFERRY_ADMIN_KEY. `kvferry up` prints this command with its key."
         raise ConfigError("kvferry verify needs the router's admin key", hint=hint)
     if config.report and not config.report.parent.is_dir():
         raise ConfigError(f"cannot write --report {config.report}", why="its directory does not exist")
@@ -90,7 +91,7 @@ class _Verification:
             if why := await session.clean_up():
                 self._add(Row("clean-up", "all stores", NOT_TESTED, f"some blocks may be left: {why}"))
         await session.refresh_features()
-        for row in (*list_absent_tiers(planned), *list_features_off(session.instances.values())):
+        for row in (*list_unplanned(session, planned), *list_features_off(session.instances.values())):
             self._add(row)
         for route in await session.list_suspended_pairs():
             self._add(Row("pair", route, OFF, _SUSPENDED))
@@ -114,14 +115,17 @@ class _Verification:
         instances = self.session.instances.values()
         if not instances:
             raise NoWorkersError("the router lists no instance", hint="They may still be starting; see its /ready.")
-        if not any(each.engine in ("vllm", "sglang") for each in instances):
-            hint = "The reference engine has no audit; `kvferry demo` checks its tokens."
-            raise ConfigError("the router lists no vLLM or SGLang instance", hint=hint)
+        if not any(each.engine in _ENGINES for each in instances):
+            raise ConfigError(
+                "the router lists only sidecars without engines", hint="They may still be starting; see its /ready."
+            )
         # A sidecar without an engine of its own only adds storage or ranks to others.
-        wanted = [each for each in instances if each.engine in ("vllm", "sglang") or each.state != "ready"]
+        wanted = [each for each in instances if each.engine in _ENGINES or each.state != "ready"]
         for instance, why in zip(wanted, await asyncio.gather(*map(self._describe, wanted)), strict=True):
             if why:
-                self._add(Row("instance", instance.name, NOT_TESTED, why))
+                # A 16-bit type or an earlier router rules out the check of a healthy reference instance.
+                is_expected = self.session.is_reference(instance.name) and instance.state == "ready"
+                self._add(Row("instance", instance.name, SKIPPED if is_expected else NOT_TESTED, why))
         engines = self.session.engines
         paired = {
             name

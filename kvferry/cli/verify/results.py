@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import format_rate
@@ -13,6 +13,7 @@ from kvferry.common.values import format_count
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.coverage import decode_coverage, encode_coverage
 from kvferry.router.admin.direct_savings import suggest_direct_path
+from kvferry.router.audit.logprobs import MAX_DIFFERENCE
 
 __all__ = [
     "MAX_PAIRS",
@@ -44,6 +45,7 @@ MAX_PAIRS = 16
 
 _MAX_PROMPT_TOKENS = 32768
 _OUTPUT_ROOM = 8
+_DEFAULT_CHUNK_TOKENS = 256  # That of the reference engine, which does not report its setting.
 # Smaller transfers measure latency, not rate.
 _MIN_RATE_BYTES = 32 << 20
 _MIN_PORT_FRACTION = 0.1
@@ -131,7 +133,7 @@ def choose_lengths(engines: Sequence[pb.EngineDescription], *, is_sampled: bool)
     The longest has a second chunk of many tokens, because an engine computes a single token as it does in a decode step.
     """
     block = max(each.block_tokens for each in engines)
-    chunk = engines[0].chunk_tokens
+    chunk = engines[0].chunk_tokens or _DEFAULT_CHUNK_TOKENS
     limit = find_max_length(engines)
     lengths = [2 * block + 1] if is_sampled else [block + 1, 2 * block - 1, 2 * block, chunk, chunk + 1]
     lengths.append(chunk + block + 1)
@@ -164,6 +166,16 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
     count = format_count(len(answers), "prompt")
     detail = f"{count}{paths}; {verdict.describe_coverage()}"
     return Row(check, route, RIGHT, detail, len(answers), max_error, coverage=coverage)
+
+
+def judge_outputs(check: str, route: str, answers: Sequence[pb.AuditPromptResponse], missed: str = "") -> Row:
+    """As :func:`judge_route`, for the reference engine. Its errors are differences of log probabilities, and name no page."""
+    row = judge_route(check, route, answers, missed)
+    if row.outcome != RIGHT:
+        return replace(row, finding={})
+    prompts, _, coverage = row.detail.partition("; ")
+    compared = f"log probabilities within {MAX_DIFFERENCE} of a recomputation"
+    return replace(row, detail=f"{prompts}; {compared}; {coverage}")
 
 
 def _read_coverage(answer: pb.AuditPromptResponse) -> pb.AuditCoverage:

@@ -18,6 +18,7 @@ from kvferry.cli.verify.results import (
     choose_lengths,
     choose_pairs,
     find_max_length,
+    judge_outputs,
     judge_route,
     judge_speed,
     was_loaded,
@@ -47,6 +48,7 @@ _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode i
 _NOT_READ = (
     "the instance computed the prompt instead, as it does if that is faster or the blocks are corrupt; see its sidecar's log"
 )
+_NEEDS_AUDIT = "store hits, turns, moves and failovers are checked only on vLLM and SGLang"
 _OTHER_KEYS = "their stores share no blocks, because their weights, block sizes or KV formats differ"
 
 
@@ -70,11 +72,23 @@ def plan_jobs(session: Session) -> list[Job]:
         lengths = choose_lengths([session.engines[each.name] for each in pair], is_sampled=is_sampled)
         jobs.append(Job(Check.HANDOFF, route, partial(_check_pair, session, route, pair, lengths), len(lengths) + 1))
     jobs += _plan_store_jobs(session, dict(pairs))
-    jobs += plan_continuations(session, pairs)
-    for model in dict.fromkeys(session.instances[decode.name].model for _, decode in pairs):
-        serving = [pair for pair in pairs if session.instances[pair[1].name].model == model]
+    jobs += plan_continuations(session, [pair for pair in pairs if not session.is_reference(pair[0].name)])
+    groups: dict[tuple[str, bool], list[tuple[Endpoint, Endpoint]]] = {}
+    for prefill, decode in pairs:
+        kind = session.instances[decode.name].model, session.is_reference(decode.name)
+        groups.setdefault(kind, []).append((prefill, decode))
+    for (model, _), serving in groups.items():
         jobs.append(Job(Check.LOAD, model, partial(_check_load, session, model, serving), NUM_LOAD_PROMPTS + _NUM_ABORTS))
     return jobs
+
+
+def list_unplanned(session: Session, jobs: Sequence[Job]) -> list[Row]:
+    """Return rows for the checks that the fleet's engines or tiers do not allow."""
+    num_reference = sum(map(session.is_reference, session.engines))
+    rows = list_absent_tiers(jobs) if num_reference < len(session.engines) else []
+    if num_reference:
+        rows.append(Row("others", "reference engine", SKIPPED, _NEEDS_AUDIT))
+    return rows
 
 
 def list_absent_tiers(jobs: Sequence[Job]) -> list[Row]:
@@ -85,7 +99,7 @@ def list_absent_tiers(jobs: Sequence[Job]) -> list[Row]:
 
 
 def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> Iterator[Job]:
-    stores = [name for name in session.engines if "host" in session.list_tiers(name)]
+    stores = [name for name in session.engines if "host" in session.list_tiers(name) and not session.is_reference(name)]
     for index, name in enumerate(stores):
         instance = session.instances[name]
         tiers = session.list_tiers(name)
@@ -141,7 +155,8 @@ async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], le
     missed = "" if all(each in arrived for each in required) else _RECOMPUTED
     port_rate = min(each.port_bytes_per_second for each in engines)
     instances = session.instances[prefill.name], session.instances[decode.name]
-    return [judge_route(Check.HANDOFF.value, route, answers, missed), judge_speed(route, arrived, port_rate, instances)]
+    judge = judge_outputs if session.is_reference(decode.name) else judge_route
+    return [judge(Check.HANDOFF.value, route, answers, missed), judge_speed(route, arrived, port_rate, instances)]
 
 
 def _list_tails(check: Check, instance: pb.Instance) -> tuple[int, ...]:
@@ -255,4 +270,5 @@ async def _check_load(session: Session, model: str, pairs: Sequence[Sequence[End
 
     answers = await asyncio.gather(*map(send, range(NUM_LOAD_PROMPTS)))
     has_handoffs = any(was_loaded(each, origin.instance, "hand-off") for each in answers for origin in each.origins[-1:])
-    return [judge_route(Check.LOAD.value, model, answers, "" if has_handoffs else "no request was handed off")]
+    judge = judge_outputs if session.is_reference(name) else judge_route
+    return [judge(Check.LOAD.value, model, answers, "" if has_handoffs else "no request was handed off")]

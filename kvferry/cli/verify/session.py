@@ -79,6 +79,10 @@ class Session:
         known = self.instances[name].features_off
         known.extend([each for each in features if each not in known])
 
+    def is_reference(self, name: str) -> bool:
+        """Return whether an instance runs the reference engine, on which only the outputs after hand-offs are compared."""
+        return self.instances[name].engine == "reference"
+
     def list_tiers(self, name: str) -> set[str]:
         return {each.tier for each in self.instances[name].tiers}
 
@@ -200,7 +204,7 @@ class Session:
         tiers = {tier for name in self.instances for tier in self.list_tiers(name)}
         try:
             if "host" in tiers:
-                await self._evict_vllm_prompts()
+                await self._evict_chained_prompts()
                 await self._evict_sglang_prompts()
             for model, tokens in self._sent if "object" in tiers else ():
                 # The router logs an eviction that finds nothing as failed, but it cannot count SGLang's windows and other state.
@@ -217,11 +221,11 @@ class Session:
         except ConfigError as error:
             self._clean_up_error = error
 
-    async def _evict_vllm_prompts(self) -> None:
+    async def _evict_chained_prompts(self) -> None:
         """A store may have only the start of a prompt. Evicting a first block also evicts all that extend it."""
         lengths = set()
         for name, engine in self.engines.items():
-            if self.instances[name].engine == "vllm":
+            if self.instances[name].engine in ("vllm", "reference"):
                 lookahead = MAX_LOOKAHEAD_TOKENS if "num_speculative_tokens" in engine.details else 0
                 lengths.add((self.instances[name].model, engine.block_tokens + min(lookahead, engine.block_tokens - 1)))
         for model, length in lengths:
