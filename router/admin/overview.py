@@ -98,14 +98,15 @@ def describe_cluster(
     problems += [("warning", "", text) for text in cluster.shared.faults.warnings]
     is_loading = any(each.name in loading.names and each.state != "ready" for each in instances)
     is_first_start = is_loading and not any(map(loading.was_paired, models))
+    is_down = not (registry.is_ready() or registry.is_directory_only() or is_first_start)
     outages = set()
     for model, coverage in models.items():
-        if (gap := coverage.why) and not loading.is_awaited(model):
+        if (gap := coverage.why) and (is_down or not loading.is_awaited(model)):
             sentence = f"{gap[0].upper()}{gap[1:]}."
             problems.append(("error", "", sentence))
             if coverage.is_outage:
                 outages.add(sentence)
-    if not (registry.is_ready() or registry.is_directory_only() or is_first_start or outages):
+    if is_down and not outages:
         problems.append(("error", "", f"Requests cannot be served: {redact(explain_readiness(registry) or '')}."))
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
