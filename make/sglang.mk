@@ -11,7 +11,7 @@ SGLANG_RUN := KVFERRY_SGLANG_PYTHON='$(abspath $(SGLANG_VENV))/bin/python' tests
 
 # Mooncake links against libcurl and libnuma. HiCache compiles an extension that includes OpenSSL's headers.
 PACKAGES.setup-sglang := curl iproute2 libnuma1 libssl-dev
-PACKAGES.test-sglang := $(PACKAGES.setup-sglang) chromium
+PACKAGES.test-sglang := $(PACKAGES.setup-sglang) chromium-headless-shell
 PACKAGES.test-cuda-sglang := $(PACKAGES.setup-sglang)
 PACKAGES.sim-sglang := $(PACKAGES.setup-sglang)
 PACKAGES.bench-sglang := $(PACKAGES.setup-sglang)

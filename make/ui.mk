@@ -4,8 +4,8 @@ UI_READY := $(UI)/node_modules/.package-lock.json
 
 PACKAGES.ui := $(if $(shell command -v npm),,nodejs npm)
 PACKAGES.lint-ui := $(PACKAGES.ui)
-PACKAGES.test-ui := $(PACKAGES.ui) chromium nginx
-PACKAGES.test-vllm += chromium
+PACKAGES.test-ui := $(PACKAGES.ui) chromium-headless-shell nginx
+PACKAGES.test-vllm += chromium-headless-shell
 PACKAGES.system-packages += $(PACKAGES.test-ui)
 
 .PHONY: ui lint-ui test-ui clean-ui

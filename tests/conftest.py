@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import os
 import re
 import sys
 
@@ -91,6 +92,25 @@ def run_seed(pytestconfig):
 def tmp_path(request, tmp_path_factory):
     """A shorter path than pytest's own, because tests create Unix sockets in it and those are limited to 107 bytes."""
     return tmp_path_factory.mktemp(re.sub(r"\W", "_", request.node.name.removeprefix("test_"))[:15] + "-")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _share_ca_bundle():
+    """Let httpx's clients share their default TLS context. Each would take 0.1 s to load the CA bundle, even for plain HTTP."""
+    if not (transports := sys.modules.get("httpx._transports.default")):
+        return
+    create_context = transports.create_ssl_context
+    contexts = {}
+
+    def get_context(verify, cert, trust_env):
+        if verify is not True or cert:
+            return create_context(verify, cert, trust_env)
+        key = trust_env, os.environ.get("SSL_CERT_FILE")
+        if key not in contexts:
+            contexts[key] = create_context(verify, cert, trust_env)
+        return contexts[key]
+
+    transports.create_ssl_context = get_context
 
 
 @pytest.fixture(autouse=True)

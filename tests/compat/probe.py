@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import enum
 import functools
+import gc
 import importlib
 import io
 import json
@@ -244,13 +245,28 @@ SECTIONS = {
 }
 
 
+def reuse_parsers(build_parser):
+    """Wrap ``build_parser`` so that it builds each command's parser once."""
+    parsers = {}
+
+    def get_parser(groups, *texts):
+        if texts not in parsers:
+            parsers[texts] = build_parser(groups, *texts)
+            parsers[texts].general.conflict_handler = "resolve"  # Each parse adds --help again.
+        return parsers[texts]
+
+    return get_parser
+
+
 def main():
     from kvferry import options
     from kvferry.aliases import MOVED_NAMES
 
+    gc.set_threshold(200_000)
     prepare()
     # Each parse would otherwise repeat this work, which does not depend on the command line.
     options._resolve = functools.cache(options._resolve)
+    options._build_parser = reuse_parsers(options._build_parser)
     options._build_short_help = lambda *_: None
     targets = [new for names in (*snapshots.load_dissolved().values(), *MOVED_NAMES.values()) for new in names.values()]
     exports = dict.fromkeys(name for release in snapshots.RELEASES for name in snapshots.load("python", release))

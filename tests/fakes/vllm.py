@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import itertools
 import json
-import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
@@ -24,6 +23,7 @@ from kvferry.proto.codec import api, rpc
 from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.support.daemons import ROOT
+from tests.support.preloading import preload_router
 
 REQUEST: dict[str, Any] = {"model": "m", "prompt": "the fox", "max_tokens": 9, "min_tokens": 2}
 INVALID = "file:///photos/cat.png"
@@ -376,7 +376,7 @@ async def router_process(
     flags = (f"--port={port}", *(f"--prefill={url}" for url in prefill), *(f"--decode={url}" for url in decode))
     extra = (*https.list_router_flags(), *extra)
     process = await asyncio.create_subprocess_exec(
-        *within, sys.executable, "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT
+        *within, preload_router(), "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT
     )
     async with httpx.AsyncClient(base_url=https.format_url(port), timeout=60, trust_env=False) as http:
 

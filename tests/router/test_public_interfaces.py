@@ -6,23 +6,31 @@ import inspect
 import re
 from pathlib import Path
 
+import pytest
+
 import kvferry.router
 
 ROOT = Path(kvferry.router.__file__).parent
-TREES = {
-    ".".join(("kvferry", "router", *path.relative_to(ROOT).with_suffix("").parts)): ast.parse(path.read_text())
-    for path in ROOT.rglob("*.py")
-    if "node_modules" not in path.parts
-}
 NAMED_TUPLE_METHODS = {"_asdict", "_replace", "_fields", "_make"}
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    """The syntax nodes of each module of the router."""
+    found = {}
+    for path in ROOT.rglob("*.py"):
+        if "node_modules" not in path.parts:
+            module = ".".join(("kvferry", "router", *path.relative_to(ROOT).with_suffix("").parts))
+            found[module] = list(ast.walk(ast.parse(path.read_text())))
+    return found
 
 
 def is_private(name):
     return name.startswith("_") and not name.endswith("__")
 
 
-def walk(kind):
-    return [(module, node) for module, tree in TREES.items() for node in ast.walk(tree) if isinstance(node, kind)]
+def select(nodes, kind):
+    return [(module, node) for module in nodes for node in nodes[module] if isinstance(node, kind)]
 
 
 def list_defined(tree):
@@ -36,25 +44,27 @@ def list_defined(tree):
     }
 
 
-def test_no_private_module_or_name_is_imported():
-    names = [alias.name for _, node in walk(ast.Import) for alias in node.names]
-    names += [f"{node.module}.{alias.name}" for _, node in walk(ast.ImportFrom) for alias in node.names]
+def test_no_private_module_or_name_is_imported(nodes):
+    names = [alias.name for _, node in select(nodes, ast.Import) for alias in node.names]
+    names += [f"{node.module}.{alias.name}" for _, node in select(nodes, ast.ImportFrom) for alias in node.names]
     names = [name.removeprefix("kvferry._released.") for name in names]  # That package is our own.
     # The submodules of asyncio and uvloop are undocumented.
     assert [name for name in names if any(map(is_private, name.split("."))) or re.match(r"(asyncio|uvloop)\.\w+\.", name)] == []
 
 
-def test_router_accesses_no_private_attribute_of_a_library():
-    own = NAMED_TUPLE_METHODS.union(*map(list_defined, TREES.values()))
-    foreign = [(module, node.attr) for module, node in walk(ast.Attribute) if is_private(node.attr) and node.attr not in own]
-    calls = [(module, ast.unparse(node)) for module, node in walk(ast.Call)]
+def test_router_accesses_no_private_attribute_of_a_library(nodes):
+    own = NAMED_TUPLE_METHODS.union(*(list_defined(tree) for _, tree in select(nodes, ast.Module)))
+    foreign = [
+        (module, node.attr) for module, node in select(nodes, ast.Attribute) if is_private(node.attr) and node.attr not in own
+    ]
+    calls = [(module, ast.unparse(node)) for module, node in select(nodes, ast.Call)]
     assert foreign + [call for call in calls if re.match(r"(get|set|has)attr\(.*, '_[a-z]", call[1])] == []
 
 
-def test_subclasses_share_no_private_name_with_a_librarys_class():
+def test_subclasses_share_no_private_name_with_a_librarys_class(nodes):
     shared = []
     num_checked = 0
-    for module, node in walk(ast.ClassDef):
+    for module, node in select(nodes, ast.ClassDef):
         kind = getattr(importlib.import_module(module), node.name, object) if node.bases else object
         for base in kind.__mro__:
             if base.__module__.startswith(("aiohttp", "asyncio", "ssl")):

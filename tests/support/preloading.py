@@ -1,6 +1,6 @@
 """Starts Python processes as forks of one that has done their imports, which take most of a sidecar's or an engine's start.
 
-Use ``Preloaded(python, *modules)`` as the interpreter of a ``python -m`` command that goes to ``subprocess`` or ``asyncio``. The
+Use ``Preloaded(python, *modules)`` as the interpreter of ``python -m`` or ``python -c`` in ``subprocess`` or ``asyncio``. The
 result is a real child of the caller, but /proc shows the command line of the template from which it was forked.
 The command may start with ``ip netns exec NAME``. All network namespaces share one template.
 ``KVFERRY_TEST_PRELOAD=off`` starts every process normally.
@@ -18,13 +18,14 @@ import socket
 import subprocess
 import sys
 import threading
+import types
 
 _PR_SET_CHILD_SUBREAPER = 36
 _CLONE_NEWNS = 0x20000
 _CLONE_NEWNET = 0x40000000
 _MS_RECURSIVE_SLAVE = 0x84000
 _IN_NAMESPACE = ("ip", "netns", "exec")
-_MAX_TEMPLATES = 5
+_MAX_TEMPLATES = 7
 _UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "start_new_session", "uid", "gid", "gids")
 _execute_normally = subprocess.Popen._execute_child
 _templates = {}  # by command, directory and environment, least recently used first
@@ -47,6 +48,10 @@ class Preloaded(str):  # noqa: SLOT000
 
 def preload_sidecar():
     return Preloaded(sys.executable, "kvferry.cli", "kvferry.kvstore.daemon")
+
+
+def preload_router():
+    return Preloaded(sys.executable, "kvferry.cli", "kvferry.router.main")
 
 
 class _Template:
@@ -79,14 +84,14 @@ def _execute_child(process, command, *others):
         return _execute_normally(process, command, *others)
     namespace = command[3] if tuple(command[:3]) == _IN_NAMESPACE else ""
     prefix = (*_IN_NAMESPACE, namespace) if namespace else ()
-    if tuple(command[: len(prefix) + 2]) != (*prefix, python, "-m"):
+    if tuple(command[: len(prefix) + 2]) not in ((*prefix, python, "-m"), (*prefix, python, "-c")):
         return _execute_normally(process, command, *others)
     options = inspect.signature(_execute_normally).bind(process, command, *others).arguments
     if any(map(options.get, _UNSUPPORTED_OPTIONS)) or os.environ.get("KVFERRY_TEST_PRELOAD") == "off":
         return _execute_normally(process, command, *others)
     environment = dict(options["env"] or os.environ)
     late = {name: environment.pop(name) for name in list(environment) if name.startswith(python.late)}
-    arguments = list(map(str, command[len(prefix) + 2 :]))
+    arguments = list(map(str, command[len(prefix) + 1 :]))
     request = arguments, late, options["process_group"], os.getpriority(os.PRIO_PROCESS, 0), namespace
     pipes = [options[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
     fds = [own if fd < 0 else fd for own, fd in enumerate((pipes[0], pipes[3], pipes[5]))]
@@ -149,6 +154,17 @@ def _serve():
         requests.send(b"%d" % os.getpid())
 
 
+def _run_program():
+    """Run the module or the code that ``sys.argv`` gives after ``-m`` or ``-c``."""
+    if sys.argv[0] == "-m":
+        del sys.argv[0]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        main = types.ModuleType("__main__")
+        sys.modules["__main__"] = main
+        exec(sys.argv.pop(1), vars(main))  # noqa: S102
+
+
 if __name__ == "__main__":
     gc.disable()
     for module in sys.argv[1:]:
@@ -157,7 +173,7 @@ if __name__ == "__main__":
     gc.enable()
     sys.stdout.flush()
     _serve()
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    _run_program()
 else:
     subprocess.Popen._execute_child = _execute_child
     atexit.register(_close_templates)

@@ -24,5 +24,14 @@ def check_out(directory, commit=COMMIT, *other_paths):
     """Extract one of ``COMMITS``, and return a command prefix that makes Python import it. Skips without the history."""
     directory.mkdir()
     extract(directory, commit, "kvferry", "kvstore", "proto", "router", "transfer", "workers", *other_paths)
+    _share_bytecode(directory, commit)
     # The tree has no compiled core, so it runs its pure-Python fallback.
     return ("env", f"--chdir={directory}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={directory}")
+
+
+def _share_bytecode(directory, commit):
+    """Let all checkouts of a commit use one bytecode cache. It stays valid, because their files have the commit's time."""
+    for package in {path.parent for path in directory.rglob("*.py")}:
+        cache = ROOT / "build/released-bytecode" / commit / package.relative_to(directory)
+        cache.mkdir(parents=True, exist_ok=True)
+        (package / "__pycache__").symlink_to(cache)

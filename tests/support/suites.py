@@ -1,6 +1,7 @@
 """A pytest plugin that splits the tests into the quick and slow suites and distributes them over pytest-xdist workers."""
 
 import os
+import sys
 
 import pytest
 
@@ -84,11 +85,38 @@ _SEPARATE_SUITES = (
     "tests/system/wheel",
 )
 _MAX_WORKERS = 8
+# Every worker of a whole suite needs these, and they take most of the time of its collection.
+_WORKER_IMPORTS = (
+    "anthropic",
+    "kvferry.kvstore.daemon",
+    "kvferry.router.main",
+    "openai.resources",
+    "tests.support.tiny_models",
+)
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Leave out the separate suites. pytest does not call this hook for the paths that it is given, or for their parents."""
-    return any(collection_path == config.rootpath / suite for suite in _SEPARATE_SUITES) or None
+    """Leave out the separate suites, and the files whose tests would all be deselected as slow.
+
+    pytest does not call this hook for the paths that it is given, or for their parents.
+    """
+    ignored = _SEPARATE_SUITES
+    if config.getoption("markexpr") == "not slow":
+        ignored += SLOW_PATHS
+    path = os.path.relpath(collection_path, config.rootpath)
+    return path in ignored or f"{path}/" in ignored or None
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(config):
+    """Fork the workers of a whole suite from one process that has done their largest imports."""
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        from execnet import gateway_io
+
+        from tests.support.preloading import Preloaded
+
+        python = Preloaded(sys.executable, *_WORKER_IMPORTS)
+        gateway_io.popen_args = lambda _: [python, "-c", gateway_io.popen_bootstrapline]
 
 
 @pytest.hookimpl(optionalhook=True)

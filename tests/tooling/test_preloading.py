@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.preloading import Preloaded
 
 PROGRAM = """
@@ -18,7 +20,8 @@ sys.exit(3)
 """
 
 
-def test_process_forked_with_preloaded_imports_behaves_like_a_normally_started_one(tmp_path, pytestconfig, monkeypatch):
+@pytest.mark.parametrize("program", [("-m", "program"), ("-c", PROGRAM)], ids=["module", "code"])
+def test_process_forked_with_preloaded_imports_behaves_like_a_normally_started_one(tmp_path, pytestconfig, monkeypatch, program):
     monkeypatch.delenv("KVFERRY_TEST_PRELOAD", raising=False)
     (tmp_path / "settings.py").write_text("import os; EARLY = os.getenv('EARLY')")
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -27,7 +30,7 @@ def test_process_forked_with_preloaded_imports_behaves_like_a_normally_started_o
         options = {"env": {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), **variables}, "cwd": tmp_path}
         normal, forked = (
             subprocess.run(
-                [python, "-m", "program", "a b"], input=b"in", capture_output=True, process_group=group, check=False, **options
+                [python, *program, "a b"], input=b"in", capture_output=True, process_group=group, check=False, **options
             )
             for python in (sys.executable, preloaded)
         )

@@ -34,6 +34,7 @@ from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId
+from tests.support.preloading import Preloaded
 from tests.transfer.devices import PORTS
 from tests.transfer.transports.far_end import wait_until
 from tests.transfer.transports.target_rig import (
@@ -69,6 +70,7 @@ __all__ = [
     "ticket_to_json",
 ]
 
+CHILD_COMMAND = (Preloaded(sys.executable, __name__), "-m", "tests.transfer.ferry_child")
 ROOT = FilePath(__file__).parents[2]
 POLICIES = {path: PathPolicy((path,)) for path in (Path.SHM, Path.RDMA, Path.TCP)}
 
@@ -147,7 +149,7 @@ class ChildTarget:
 
     def __init__(self, directory: FilePath, layout: Layout, native: str) -> None:
         environ = {**os.environ, **({"KVFERRY_NATIVE": native} if native else {})}
-        command = [sys.executable, "-m", "tests.transfer.ferry_child", "receiver", str(directory), layout.to_json()]
+        command = [*CHILD_COMMAND, "receiver", str(directory), layout.to_json()]
         self._child = subprocess.Popen(command, cwd=ROOT, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._layout = layout
 

@@ -7,7 +7,6 @@ import random
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -56,6 +55,7 @@ from kvferry.types import BlockId, Epoch, Path
 from tests.transfer.cut_proxy import CutProxy
 from tests.transfer.devices import ADDRESS, RDMA
 from tests.transfer.ferry_rig import (
+    CHILD_COMMAND,
     FINGERPRINT,
     LAYOUT,
     PATIENCE,
@@ -652,7 +652,7 @@ def test_error_for_an_unreachable_peer_includes_its_address(rig: Rig, path: Path
 def test_a_sender_killed_during_its_writes_frees_their_blocks(rig: Rig, path: Path) -> None:
     target = rig.target(LARGE)
     grant = target.gate.open(400)
-    command = [sys.executable, "-m", "tests.transfer.ferry_child", "sender"]
+    command = [*CHILD_COMMAND, "sender"]
     command += [ticket_to_json(target.ticket(grant)), POLICIES[path].paths[0].value, LARGE.to_json()]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as child:
         target.gate.wait(lambda: bool(target.gate.arrivals))

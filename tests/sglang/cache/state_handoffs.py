@@ -43,6 +43,7 @@ from tests.sglang.cache.state_sketches import (
     check_stacks,
     check_unknown_format,
 )
+from tests.support.random_bytes import draw_bytes
 
 REPLICATED = {"qsa_pending", "qsa_compressed", "minimax_index_k", "draft_ring", "corrector_ring", "request_row"}
 
@@ -147,7 +148,7 @@ def fill(rank, seed):
         for index, buffer in enumerate(buffers):
             num_heads = rank.count_heads(entry, index)
             part = rank.tp_rank if kind == "mamba" else list_heads(num_heads, rank)[0] if num_heads else 0
-            buffer[:] = np.random.default_rng([seed, entry, index, part]).integers(1, 256, len(buffer), np.uint8)
+            draw_bytes([seed, entry, index, part], len(buffer)).clip(1, 255, out=buffer)
 
 
 def predict(senders, sent, target, wanted):

@@ -5,9 +5,9 @@ import sys
 import pytest
 from playwright.sync_api import expect
 
-from kvferry.bench.dashboard.paint import launch_browser
 from tests.sglang.support.checks import PROMPTS, read_tokens
 from tests.sglang.support.servers import ports, wait_until
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 
 TEXT = "Where are my blocks?" * 5  # 100 tokens, which fill 6 pages.

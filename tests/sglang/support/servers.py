@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from itertools import count, islice
 from pathlib import Path
@@ -14,7 +13,7 @@ import httpx
 
 from tests.fakes import verify
 from tests.support import healthy_fleets, real_gpus
-from tests.support.preloading import Preloaded, preload_sidecar
+from tests.support.preloading import Preloaded, preload_router, preload_sidecar
 
 PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
 PAGE_SIZE = 16
@@ -48,7 +47,7 @@ PRELOADED = Preloaded(
         "UCX_",
     ),
 )
-PRELOADED_ROUTER = Preloaded(sys.executable, "kvferry.cli", "kvferry.router.main")
+PRELOADED_ROUTER = preload_router()
 
 http = httpx.Client(timeout=180, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
 ports = count(20000)  # The network namespace is private, and these are below the ephemeral range.

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvferry.bench.dashboard.paint import launch_browser
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import started
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.cluster import MARKUP, Cluster
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 

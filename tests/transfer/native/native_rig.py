@@ -23,6 +23,7 @@ import numpy.typing as npt
 import pytest
 
 from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
+from tests.support.random_bytes import draw_bytes
 
 PATIENCE = 30.0
 """Timeout in seconds for anything that is expected to happen."""
@@ -98,7 +99,7 @@ def mapped(fd: int, size: int) -> Bytes:
 
 
 def fill(memory: Bytes, seed: int) -> None:
-    memory[:] = np.random.default_rng(seed).integers(0, 256, len(memory), dtype=np.uint8)
+    memory[:] = draw_bytes(seed, len(memory))
 
 
 def tcp_sockets() -> tuple[socket.socket, socket.socket]:

@@ -39,6 +39,7 @@ from kvferry.transfer.integrity.checksums import narrow_target
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, RequestId, Verify
+from tests.support.random_bytes import draw_bytes
 from tests.transfer.devices import ADDRESS, PORTS
 
 __all__ = ["FINGERPRINT", "HOST", "LAYOUT", "PATIENCE", "SharedArena", "TableGate", "Target", "address", "pages"]
@@ -65,7 +66,7 @@ class SharedArena:
         self.mapping = mmap.mmap(self.fd, nbytes, mmap.MAP_SHARED | (0 if seed is None else mmap.MAP_POPULATE))
         self.bytes: npt.NDArray[np.uint8] = np.frombuffer(self.mapping, dtype=np.uint8)
         if seed is not None:
-            self.bytes[:] = np.random.default_rng(seed).integers(0, 256, nbytes, dtype=np.uint8)
+            self.bytes[:] = draw_bytes(seed, nbytes)
 
     def close(self) -> None:
         os.close(self.fd)

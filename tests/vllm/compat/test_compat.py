@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from kvferry.workers.vllm.compat.caches import KINDS
-from tests.vllm.support.engines import ENVIRONMENT
+from tests.vllm.support.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.support.installed import IS_OFFICIAL, PYTHON
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm_ci, pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
@@ -83,6 +83,7 @@ found["loses experts"] = [
     check.loses_routed_experts(Namespace(aux_output_config=AuxOutputConfig(enable_return_routed_experts=flag), model_config=None))
     for flag in (False, True)
 ]
+logging.getLogger("kvferry").setLevel(logging.WARNING)  # A preloaded library has raised the root level.
 logging.getLogger("kvferry").addHandler(handler := logging.Handler())
 handler.emit = lambda record: found["warnings"].append(record.getMessage())
 with patch.object(check, "ADAPTER", replace(ADAPTER, tested=("0.30",))):
@@ -143,7 +144,7 @@ with open(sys.argv[1], "w") as file:
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
     path = tmp_path_factory.mktemp("compat") / "found.json"
-    subprocess.run([PYTHON, "-c", SCRIPT, path], env=os.environ | ENVIRONMENT, check=True)
+    subprocess.run([preload_vllm(PYTHON), "-c", SCRIPT, path], env=os.environ | ENVIRONMENT, check=True)
     return json.loads(path.read_text())
 
 

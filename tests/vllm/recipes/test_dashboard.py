@@ -5,9 +5,9 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from kvferry.bench.dashboard.paint import launch_browser
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import started
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 from tests.vllm.support.engines import ENVIRONMENT
 from tests.vllm.support.installed import PYTHON

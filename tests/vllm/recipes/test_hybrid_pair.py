@@ -12,7 +12,6 @@ import pytest
 import pytest_asyncio
 from playwright.sync_api import expect
 
-from kvferry.bench.dashboard.paint import launch_browser
 from kvferry.router.backends.vllm import monitor
 from kvferry.router.backends.vllm.scraping import SELECTION_PATH
 from tests.fakes import cluster
@@ -24,6 +23,7 @@ from tests.fakes.verify import ADMIN_KEY, audit, get_place, select, verify
 from tests.support.daemons import eventually
 from tests.support.tiny_models import add_tool_calls
 from tests.system.e2e.cluster_process import wait_until
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.support.agent_fleet import AGENT_FLAGS, CASES
 from tests.vllm.support.checks.exact_routing import check_rendering

@@ -10,11 +10,11 @@ import sys
 import pytest
 from playwright.sync_api import expect
 
-from kvferry.bench.dashboard.paint import launch_browser
 from tests.fakes.verify import ADMIN_KEY, check_passes
 from tests.fakes.vllm import free_port, router_process
 from tests.support.daemons import eventually
 from tests.support.tiny_models import tiny_llama
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.support.deployment import Deployment, start, wait_for_handoffs
 from tests.vllm.support.fleet import Server, expected_tokens, make_prompts

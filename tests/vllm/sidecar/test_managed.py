@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from kvferry.bench.dashboard.paint import launch_browser
 from tests.support.daemons import eventually
 from tests.support.process_table import find_processes, get_parent, list_descendants, read_command
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import wait_until
+from tests.system.ui.browser import launch_browser
 from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.support.deployment import Deployment, start
 from tests.vllm.support.fleet import expected_tokens, make_prompts

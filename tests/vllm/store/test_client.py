@@ -1,5 +1,6 @@
 """The Python client with real vLLM and the packages of its environment."""
 
+import os
 import subprocess
 
 import httpx
@@ -7,8 +8,9 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 import kvferry
-from tests.support.daemons import ROOT, processes
+from tests.support.daemons import processes
 from tests.support.tiny_models import tiny_llama
+from tests.vllm.support.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.support.fleet import NUM_OUTPUT_TOKENS, expected_tokens
 from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.servers import kvferry_of, ready, serving
@@ -20,7 +22,8 @@ PROMPT = list(range(10, 50))
 
 @pytest.mark.vllm_ci
 def test_transformers_prefix_cache_example_runs_in_vllms_python_environment():
-    ran = subprocess.run([PYTHON, ROOT / "examples/transformers_prefix_cache.py"], capture_output=True, text=True, check=False)
+    command = [preload_vllm(PYTHON), "-m", "examples.transformers_prefix_cache"]
+    ran = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)
     assert ran.stdout.endswith("64 of 95 tokens were cached\n"), ran.stderr
 
 

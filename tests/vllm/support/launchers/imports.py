@@ -1,6 +1,7 @@
 """The imports that the tests' vLLM processes share. See ``tests.support.preloading``."""
 
 import gc
+import logging
 import os
 from contextlib import suppress
 from importlib import import_module
@@ -26,7 +27,18 @@ _LAZY_IMPORTS = (
     "vllm.v1.engine.async_llm",
     "vllm.v1.worker.gpu.model_states.default",
 )
+# Most of what the connector imports. None of these touches vLLM.
+_CONNECTOR_IMPORTS = ("audit.jobs", "handoff.engine", "resume.middleware", "session.attachment", "session.managed")
+_set_level = logging.Logger.setLevel
 
+
+def _set_changed_level(logger, level):
+    """Each vLLM process resets the level of all its loggers, and each reset would visit every logger."""
+    if level != logger.level:
+        _set_level(logger, level)
+
+
+logging.Logger.setLevel = _set_changed_level
 os.environ["TORCHDYNAMO_DISABLE"] = "1"  # Even in eager mode, each tensor-parallel rank would run the C++ compiler.
 os.environ.update(VLLM_SERVER_DEV_MODE="1", VLLM_ALLOW_RUNTIME_LORA_UPDATING="1")
 gc.set_threshold(200_000)
@@ -38,5 +50,7 @@ for name in "entrypoints.cli.serve", "entrypoints.cli.benchmark.main", "v1.worke
 for name in _LAZY_IMPORTS:
     with suppress(ModuleNotFoundError):
         import_module(name)
+for name in _CONNECTOR_IMPORTS:
+    import_module(f"kvferry.workers.{name}")
 # To keep CUDA uninitialized, vLLM inspects each new architecture in a subprocess, which would repeat all these imports.
 import_module("vllm.model_executor.models.registry")._run_in_subprocess = lambda inspect: inspect()
