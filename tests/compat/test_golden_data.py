@@ -52,6 +52,7 @@ async def test_daemon_restores_blocks_that_earlier_releases_stored(tmp_path, rel
         assert use.damaged == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["disk", "objects"])
 @pytest.mark.parametrize("release", snapshots.list_releases("client"))
 def test_client_restores_blocks_that_earlier_releases_stored(tmp_path, release, tier):

@@ -89,6 +89,7 @@ def test_bench_lists_its_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(f"\n  {bench} " in shown for bench in ("transfer", "reuse", "directory", "disk", "eviction"))
 
 
+@pytest.mark.slow
 def test_closed_output_pipe_causes_no_traceback() -> None:
     """As ``head`` does, before the first byte is written."""
     for arguments in (["--help"], ["daemon", "--help"], ["doctor", "--json", "--port=0"]):

@@ -27,6 +27,7 @@ def steady(tmp_path):
     return f"--trace={tmp_path}/trace --prefill-rate=4096 --ttft-objective=1.5s --placement=Round_Robin"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dispatch", ["vllm", "sglang", "sequential"])
 def test_planner_finds_the_analytically_expected_fleet_size_for_a_steady_load(sim, steady, dispatch):
     best = sim(f"{steady} --dispatch={dispatch}")["best"]

@@ -80,6 +80,7 @@ def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, 
     assert demands[-1].hit_ratios.get("prefill-0", 0) == pytest.approx(hit, abs=0.125)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", Scenario)
 def test_default_placement_is_no_worse_than_prefix(scenario):
     [window] = load_windows(CONFIG, 1, 300)

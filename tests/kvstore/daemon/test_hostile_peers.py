@@ -134,6 +134,7 @@ def scribbled_ring(world: Scene) -> None:
     world.wrong(Port.DATA, Reason.PROTOCOL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:

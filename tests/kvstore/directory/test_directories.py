@@ -183,6 +183,7 @@ some_keys = st.lists(st.sampled_from(CHAIN[:20]), max_size=20, unique=True)
 steps = st.lists(st.builds(Step, st.integers(0, 2), some_keys, some_keys, st.booleans(), st.integers(0, 1)), max_size=8)
 
 
+@pytest.mark.slow
 @given(steps=steps)
 @settings(max_examples=20)
 def test_directory_matches_a_reference_model_after_any_sequence_of_block_reports(

@@ -22,6 +22,7 @@ def look_up(pool, keys, now=0.0):
     serve(pool, keys, now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("eviction", "num_blocks"), [(Eviction.ADAPTIVE, 1500), (Eviction.LRU, 4000)])
 def test_predicted_hit_ratio_at_other_pool_sizes_matches_a_trace_replay(eviction, num_blocks):
     trace = sorted(generate_sessions(1, 0, 250, lasting=150, once=200), key=lambda request: request.seconds)

@@ -19,6 +19,7 @@ from tests.fakes.vllm import FakeVllm, free_port, listening, vllm_cluster
 from tests.router.admission.bursts import LONG_PROMPT, connect, two_models, wait_for_arrival
 
 
+@pytest.mark.slow
 async def test_burst_of_600_is_served_and_locks_out_no_other_model_or_tenant():
     hold = asyncio.Event()
     async with two_models({}, {"hold": hold}) as router, connect(router) as post:

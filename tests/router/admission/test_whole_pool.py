@@ -61,6 +61,7 @@ def simulate(num_prompt_tokens, num_output_tokens, rate):
 
 
 # Decode's need leaves a reserve in each batch, so it takes more to make its requests wait.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mix", "full_rate", "overload"), [((8000, 20), 5.8, 1.05), ((1000, 600), 4.9, 1.25)], ids=["long prompts", "long outputs"]
 )

@@ -39,6 +39,7 @@ def check(seed):
     return expected, agreed
 
 
+@pytest.mark.slow
 def test_injected_miss_causes_are_identified_for_95_percent_of_missed_tokens():
     expected, agreed = (sum(each, Counter()) for each in zip(*map(check, SEEDS), strict=True))
     print(f"named correctly: {agreed.total() / expected.total():.1%} of {expected.total()} missed tokens")

@@ -140,6 +140,7 @@ def test_new_router_avoids_a_decode_instance_with_streams_from_before_its_start(
     assert {routers.place(0).pair.decode.name for _ in range(12)} == set(SPEC.decodes[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kv_events", [True, False])
 def test_three_simulated_routers_nearly_match_the_hit_ratio_and_goodput_of_a_single_router(kv_events):
     config = CompareConfig(kv_events=kv_events)

@@ -271,6 +271,7 @@ def test_an_urgent_batch_goes_before_what_was_submitted_in_the_background(make_p
     assert list(pair.results) == [2, 1], "48 urgent slices came before the 64 that were there before them"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("traffic", [TrafficNumber.STORE, TrafficNumber.BACKGROUND])
 def test_no_class_of_traffic_is_starved(make_pair: MakePair, traffic: TrafficNumber) -> None:
     """One slice of a class completes while the other classes are continuously backlogged."""

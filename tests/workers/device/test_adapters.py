@@ -74,6 +74,7 @@ def test_copy_changes_exactly_the_requested_pages(run_copy, on_device, on_host, 
     assert np.array_equal(memory, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cache", "max_descriptors", "max_kernels"), [("block-major", 206, 0), ("layer-major", 7, 5), ("separate K and V", 7, 5)]
 )

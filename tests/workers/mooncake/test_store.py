@@ -27,6 +27,7 @@ from tests.workers.mooncake.mooncake_calls import HAS_LEASE, INVALID, NOT_FOUND,
 LAUNCHER = (sys.executable, "-m", "kvferry.workers.mooncake")
 
 
+@pytest.mark.slow
 def test_random_calls_give_the_results_of_a_reference_model_of_mooncake(open_mooncake, run_seed):
     store = open_mooncake()
     for seed in range(run_seed, run_seed + 8):

@@ -136,6 +136,7 @@ async def test_detached_worker_cannot_map_the_arena_even_after_another_worker_at
             await asyncio.to_thread(attach_arena, source.socket_dir / "memory.sock", size, number, 5)
 
 
+@pytest.mark.slow
 async def test_both_sidecars_free_their_blocks_if_the_sending_worker_is_killed_between_two_layers(
     daemons: tuple[LocalDaemon, LocalDaemon],
 ) -> None:

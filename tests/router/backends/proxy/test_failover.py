@@ -52,6 +52,7 @@ async def test_failover_gives_the_same_output_wherever_the_stream_is_cut(body):
         assert 'kvferry_stream_failovers_total{outcome="completed"}' in await rig.metrics()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "has_tool_parser"),
     [

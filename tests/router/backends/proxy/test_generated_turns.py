@@ -244,6 +244,7 @@ async def test_growing_conversations_stay_on_their_instances_with_little_tokeniz
     assert fractions["whole"] < 0.15
 
 
+@pytest.mark.slow
 async def test_chat_turns_are_routed_to_their_longest_cached_prefix_despite_edited_or_forked_histories_and_faults(run_seed):
     fractions = await run_worlds(run_seed, 10, is_disturbed=True)
     assert fractions["waited"] < 0.9

@@ -160,6 +160,7 @@ async def send(router, path, messages, **fields):
     return response.raise_for_status().json()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_chats", [5, pytest.param(24, marks=pytest.mark.extended)])
 @pytest.mark.parametrize(("path", "num_feeds"), [(CHAT, 0), (MESSAGES, 8)], ids=["events", "feed"])
 async def test_routers_started_after_the_engines_send_each_turn_to_the_instance_that_caches_it(fleet, path, num_feeds, num_chats):

@@ -454,6 +454,7 @@ async def test_router_command_serves_requests_and_exits() -> None:
         assert (await http.post("/v1/completions", json=REQUEST)).json()["text"] == ANSWER
 
 
+@pytest.mark.slow
 async def test_sigterm_lets_requests_finish() -> None:
     kept: dict[str, Any] = {}
     server = FakeVllm(kept, hold=asyncio.Event())

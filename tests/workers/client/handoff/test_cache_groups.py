@@ -81,6 +81,7 @@ def list_seeds(num_fast):
     return [*range(num_fast), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(num_fast, 10 * num_fast))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", list_seeds(8))
 def test_random_cache_groups_are_handed_off_completely_without_changing_other_blocks(connect, start_sidecar, monkeypatch, seed):
     rng = random.Random(seed)
