@@ -6,7 +6,7 @@ Every sidecar does this for itself, because the one that has scanned the bucket 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from functools import partial
 
 from kvferry.errors import PeerUnavailableError
@@ -36,21 +36,23 @@ async def remove_interrupted_uploads(bucket: Bucket) -> None:
         raise PeerUnavailableError("files of interrupted uploads may remain", why=str(errors[0]))
 
 
-async def describe_versions(bucket: Bucket, scopes: Collection[Scope], kept: Mapping[Scope, KeptVersion]) -> dict[Scope, str]:
-    """Return a message for each of the scopes whose deleted objects may remain as versions. Raises KvferryError.
+async def describe_versioning(bucket: Bucket) -> str:
+    """Return a message if the bucket keeps the objects that are deleted, and otherwise "". Raises KvferryError."""
+    ledger = await bucket.inspect(LEDGER_NAME)
+    if ledger is not None and ledger.version and await keeps_versions(bucket):
+        return f"{bucket.url} has versioning, so deleted objects can still be read. {VERSIONS_HINT}"
+    return ""
+
+
+async def describe_kept_versions(bucket: Bucket, scope: Scope, kept: Mapping[Scope, KeptVersion]) -> str:
+    """Return a message if deleted objects of the scope may remain as versions, and otherwise "". Raises KvferryError.
 
     ``kept`` has samples of such versions, which reveal them after versioning has been turned off.
     """
-    ledger = await bucket.inspect(LEDGER_NAME)
-    if ledger is not None and ledger.version and await keeps_versions(bucket):
-        return dict.fromkeys(scopes, f"{bucket.url} has versioning, so deleted objects can still be read. {VERSIONS_HINT}")
-    messages = {}
     for sampled_scope, sample in list(kept.items()):
-        affected = list(filter(sampled_scope.overlaps, scopes))
-        if affected and await bucket.may_have_version(sample.name, sample.version):
-            message = (
+        if sampled_scope.overlaps(scope) and await bucket.may_have_version(sample.name, sample.version):
+            return (
                 f"{bucket.url} has kept versions of deleted objects, such as {sample.name}. Delete or expire the noncurrent "
                 "versions under that prefix. On S3, confirming that needs s3:GetObjectVersion."
             )
-            messages.update(dict.fromkeys(affected, message))
-    return messages
+    return ""

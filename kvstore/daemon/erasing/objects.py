@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
-from kvferry.kvstore.daemon.erasing.hidden_copies import describe_versions, remove_interrupted_uploads
+from kvferry.kvstore.daemon.erasing.hidden_copies import describe_kept_versions, describe_versioning, remove_interrupted_uploads
 from kvferry.kvstore.daemon.erasing.shared_ledger import CURRENT_SECONDS, SharedLedger
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.disk.dead_records import Cutoffs
@@ -176,13 +176,13 @@ class BucketFloors:
         await _collect_error(self._sweep_in_turn(floors), object_errors)
         swept = floors.keys() - self._ledger.select_pending(floors).keys()
         await _collect_error(remove_interrupted_uploads(self.bucket), errors)
-        await _collect_error(self._check_versions(swept), errors)
+        checked = await self._check_versions(swept, object_errors)
         # This also releases the claim. After a failure, another sidecar may have the permissions that this one lacks.
         await _collect_error(self._ledger.sync(), errors)
         uploads = Scan(list(floors.items()), positions={}, failures=failures)
         if failures:
             object_errors.append(PeerUnavailableError(uploads.describe_rest(), why=own.last_error))
-        finished = uploads.list_finished().keys() & swept
+        finished = uploads.list_finished().keys() & checked
         for floor in cutoffs:
             if floor.scope in finished and not errors:
                 self._eraser.finish(floor)
@@ -257,15 +257,32 @@ class BucketFloors:
             upload.is_swept = upload.name not in failed
         return [Failure(name, tenants[name]) for name in sorted(failed)]
 
-    async def _check_versions(self, swept: Collection[Scope]) -> None:
-        for scope, deleted in list(self._deleted_versions.items()):
-            if await self.bucket.may_have_version(deleted.name, deleted.version):
-                self._ledger.kept[scope] = deleted
-            del self._deleted_versions[scope]
+    async def _check_versions(self, swept: Collection[Scope], errors: list[KvferryError]) -> set[Scope]:
+        """Note which of the scopes remain as versions, and return those for which that could be checked."""
+        for scope in list(self._deleted_versions):
+            await _collect_error(self._check_deleted_version(scope), errors)
+        scopes = [scope for scope in swept if not any(map(scope.overlaps, self._deleted_versions))]
+        checked: set[Scope] = set()
+
+        async def check_scope(scope: Scope, versioning: str) -> None:
+            self._version_messages[scope] = versioning or await describe_kept_versions(self.bucket, scope, self._ledger.kept)
+            checked.add(scope)
+
+        async def check_all() -> None:
+            versioning = await describe_versioning(self.bucket)
+            for scope in scopes:
+                await _collect_error(check_scope(scope, versioning), errors)
+
         # The check writes an object, so it is not repeated with each retry of an erase that is stuck.
-        if swept:
-            messages = await describe_versions(self.bucket, swept, self._ledger.kept)
-            self._version_messages.update({scope: messages.get(scope, "") for scope in swept})
+        if scopes:
+            await _collect_error(check_all(), errors)
+        return checked
+
+    async def _check_deleted_version(self, scope: Scope) -> None:
+        deleted = self._deleted_versions[scope]
+        if await self.bucket.may_have_version(deleted.name, deleted.version):
+            self._ledger.kept[scope] = deleted
+        del self._deleted_versions[scope]
 
     async def _measure_clock_lead(self) -> int | None:
         # Read the object store's clock from the modification time of the object that lists erase requests. This sidecar has just

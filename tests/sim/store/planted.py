@@ -217,8 +217,8 @@ async def erase_skips_closed_pools(*_):
 
 
 @_replaces("kvstore.daemon.erasing.objects.BucketFloors._check_versions", "erased bytes.*after status 0")
-async def erase_ignores_versions(*_):
-    pass
+async def erase_ignores_versions(check, floors, swept, errors):
+    return set(swept)
 
 
 @_replaces("kvstore.objects.sweep.BucketSweep._fail", "erased bytes.*after status 0")

@@ -24,6 +24,7 @@ REGRESSION_SEEDS = {
     103454: "a disk counts a put as applied although the replaced value's record has stayed, because it was also in memory",
     105381: "a pool whose disk could not be opened makes the other pools' puts fail",
     105981: "the disk's sweep raises while its pool is between two formats",
+    2247: "an erase does not retry a check for kept versions that the bucket has throttled",
 }
 
 

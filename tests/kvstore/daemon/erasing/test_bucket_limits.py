@@ -94,6 +94,18 @@ def test_erase_fails_until_versioning_is_off_and_the_versions_are_gone(bucket, e
     assert erase([sidecar], "--tenant=acme")[0] == 0
 
 
+def test_version_that_cannot_be_checked_holds_up_only_its_tenant(bucket, erase, sidecar):
+    bucket.is_versioned = True
+    names = fill(bucket, "acme", 3)
+    bucket.is_versioned = False
+    fill(bucket, "globex", 3)
+    bucket.refuse = lambda _, name: name in names and not list_left(bucket, [name]) and HTTPStatus.BAD_REQUEST
+    status, output = erase([sidecar], "--tenant=acme")
+    assert status == 1
+    assert "400 Bad Request" in output
+    assert erase([sidecar], "--tenant=globex")[0] == 0
+
+
 def test_unreadable_object_of_another_tenant_is_named_and_the_rest_is_erased(bucket, erase, sidecar):
     erased = fill(bucket, "acme", 200)
     kept = fill(bucket, "globex", 200)
