@@ -13,13 +13,15 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import numpy as np
+import xxhash
 
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
+from kvferry.kvstore.disk.dirty_flags import mark_intact, may_be_torn
 from kvferry.kvstore.disk.files import lock_for_sweep, measure_slot, write_all
 from kvferry.kvstore.disk.formats import list_formats, read_header, scan_index
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_TENANT, RECORD_BYTES, find_newer_format, is_header
-from kvferry.kvstore.disk.rows import ROW_WORDS, TENANT, TURN, Rows, Slots, compute_seals
+from kvferry.kvstore.disk.rows import CHECKSUM, ROW_WORDS, TENANT, TURN, Mask, Rows, Slots, compute_seals
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once, find_runs, zero_slots
 from kvferry.kvstore.value_heads import VALUES_MODEL
@@ -172,10 +174,32 @@ def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tall
     for tenant, num_blocks in zip(tenants.tolist(), counts.tolist(), strict=True):
         tally.erased[weights, tenant] += num_blocks
     tally.count_left(weights, rows[~is_dead, TENANT])
+    checksums = rows[:, CHECKSUM]
     for files, slots in zip(parts, used, strict=True):
         is_dead_here, is_dead = np.split(is_dead, [len(slots)])
+        checksums_here, checksums = np.split(checksums, [len(slots)])
+        block_bytes = files.run(partial(_find_block_bytes, header=header))
+        if files.run(may_be_torn):
+            is_dead_here |= _select_torn(files, slots, checksums_here, block_bytes)
         files.run(partial(_erase_records, slots=slots[is_dead_here]))
-        _zero_others(files, slots[~is_dead_here], files.run(partial(_find_slot_bytes, header=header)))
+        _zero_others(files, slots[~is_dead_here], measure_slot(block_bytes))
+        files.run(mark_intact)
+
+
+def _select_torn(files: _Files, slots: Slots, checksums: Rows, block_bytes: int) -> Mask:
+    found = np.zeros_like(checksums)
+    step = count_zeroed_at_once(measure_slot(block_bytes))
+    for first in range(0, len(slots), step):
+        batch = slice(first, first + step)
+        found[batch] = files.run(partial(_compute_checksums, slots=slots[batch], block_bytes=block_bytes))
+    return np.not_equal(found, checksums)
+
+
+def _compute_checksums(path: Path, slots: Slots, block_bytes: int) -> Rows:
+    offsets = slots * measure_slot(block_bytes)
+    with (path / "blocks").open("rb") as file:
+        blocks = (os.pread(file.fileno(), block_bytes, offset) for offset in offsets.tolist())
+        return np.fromiter(map(xxhash.xxh3_64_intdigest, blocks), np.uint64)
 
 
 def _find_weights(fields: Mapping[str, object]) -> str:
@@ -187,11 +211,12 @@ def _find_weights(fields: Mapping[str, object]) -> str:
         return UNKNOWN_WEIGHTS
 
 
-def _find_slot_bytes(path: Path, header: bytes) -> int:
+def _find_block_bytes(path: Path, header: bytes) -> int:
     try:
-        return measure_slot(Layout.from_json(json.dumps(json.loads(header)["layout"])).block_bytes)
+        return Layout.from_json(json.dumps(json.loads(header)["layout"])).block_bytes
     # The KV layout cannot be parsed if its long values were replaced by hashes to fit into the header. Divide the size of the
-    # block data by the number of index records instead.
+    # block data by the number of index records instead. That includes any padding, so after a power failure padded blocks all
+    # count as torn.
     except (ValueError, TypeError):
         num_slots = ((path / "index").stat().st_size - DESCRIPTION_BYTES) // RECORD_BYTES
         return measure_slot(max(1, _measure_contents(path) // max(1, num_slots)))

@@ -22,6 +22,7 @@ import xxhash
 
 from kvferry.common import logs
 from kvferry.errors import ConfigError
+from kvferry.kvstore.disk.dirty_flags import set_flag
 from kvferry.kvstore.disk.formats import list_formats, read_header
 from kvferry.kvstore.disk.headers import repair_header, seal_header
 from kvferry.kvstore.disk.records import (
@@ -115,13 +116,17 @@ class DiskFiles:
             # Writes detect that one of these files was deleted by its link count falling to 0. A FUSE file system may report 0
             # from the start. Leave such files out of the check, or every write would fail.
             self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]
+            self._dirty_flag = set_flag(folder)
         except OSError:
-            self.close()
+            self._close_descriptors()
             raise
 
     def close(self) -> None:
-        os.close(self._index)
-        os.close(self._content)
+        with contextlib.suppress(OSError):  # The flag then stays, as after a crash.
+            self.sync_contents()
+            self.sync()
+            self._dirty_flag.unlink()
+        self._close_descriptors()
 
     def grow(self, nbytes: int) -> None:
         """Add slots until the files take ``nbytes``. Other threads may use the existing ones meanwhile."""
@@ -223,6 +228,10 @@ class DiskFiles:
         Read errors are ignored, so the caller must compare checksums to find corrupt and unreadable blocks.
         """
         _read_slots(self._content, memory, blocks, self.slot_bytes)
+
+    def _close_descriptors(self) -> None:
+        os.close(self._index)
+        os.close(self._content)
 
     def _prepare(self, header: bytes) -> None:
         """Resize and preallocate the disk cache's files, and write ``header``, which describes the model and KV layout.

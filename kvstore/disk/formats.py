@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvferry.common import logs
+from kvferry.kvstore.disk.dirty_flags import list_flags
 from kvferry.kvstore.disk.headers import repair_header
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots, parse_rows
@@ -107,6 +108,8 @@ class FormatSpace:
                 # Truncate the file before deleting it, which frees its space even if a reader has it open.
                 os.truncate(other.path / name, 0)
                 (other.path / name).unlink()
+        for flag in list_flags(other.path):
+            flag.unlink()
         if other.path != self._directory:
             with contextlib.suppress(OSError):  # The directory stays if it has files that the disk tier did not write.
                 other.path.rmdir()

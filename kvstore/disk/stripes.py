@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import numpy as np
 
+from kvferry.kvstore.disk import dirty_flags
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, measure_slot
 from kvferry.kvstore.disk.formats import FormatSpace
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record
@@ -170,6 +171,14 @@ class StripedFiles:
     def sync_contents(self) -> None:
         for number, files in enumerate(self._files):
             self._run(number, files.sync_contents, is_slow=True)
+
+    def may_be_torn(self) -> bool:
+        """Return whether a power failure may have left slots whose bytes do not belong to their records."""
+        return any(self._run(number, partial(dirty_flags.may_be_torn, path)) for number, path in enumerate(self.paths))
+
+    def mark_intact(self) -> None:
+        for number, path in enumerate(self.paths):
+            self._run(number, partial(dirty_flags.mark_intact, path))
 
     def find_directory(self, slot: int) -> Path:
         return self.directories[self._locate(slot)[0]]

@@ -49,6 +49,7 @@ class OpenSweep:
         if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
+            await self._zero_torn_slots()
         # Pause disk writes while erased blocks are removed from the files of other models and layouts. A write to a full disk
         # makes room by truncating those files, which must not happen while the removal reads and changes them.
         async with self._blocks.pause_writes():
@@ -95,6 +96,13 @@ class OpenSweep:
                 async with blocks.pause_writes():
                     await self._run_on_thread(partial(self._files.zero, table.select_empty(batch)))
         await self._run_on_thread(self._files.sync_contents)
+
+    async def _zero_torn_slots(self) -> None:
+        """After a power failure, zero the slots that fail their checksums, because their bytes may be an erased block's."""
+        if await self._run_on_thread(self._files.may_be_torn):
+            await self._blocks.verify_all()
+            await self._zero_free_slots()
+            await self._run_on_thread(self._files.mark_intact)
 
     async def _run_on_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, partial(self._threads.run_untimed, work))

@@ -338,6 +338,15 @@ class DiskBlocks:
         self._forget_erased(records)
         await self._update(lambda: None)
 
+    async def verify_all(self) -> None:
+        """Read every block on disk, one batch at a time, and drop those that fail their checksums."""
+        table = self.index.slots
+        for start in table.list_chunks():
+            slots = table.list_used(start).tolist()
+            for first in range(0, len(slots), self._buffers.slots):
+                batch = slots[first : first + self._buffers.slots]
+                await self._verify([table.read_key(slot) for slot in batch if table.is_used(slot)])
+
     @contextlib.asynccontextmanager
     async def pause_writes(self) -> AsyncIterator[None]:
         """Wait for the disk writes in flight to finish, and start no new ones until this context exits."""
@@ -400,6 +409,9 @@ class DiskBlocks:
         keys = list(islice(self._unverified, self._buffers.slots))
         for key in keys:
             del self._unverified[key]
+        await self._verify(keys)
+
+    async def _verify(self, keys: Sequence[BlockKey]) -> None:
         records = [record for key in keys if key not in self._unwritten and (record := self.index.get(key))]
 
         def find_corrupt() -> list[Record]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import importlib
 import io
 import os
 from collections import defaultdict
@@ -18,6 +19,7 @@ from tests.sim.store.plan import BLOCK_BYTES
 _SECTOR_BYTES = 512
 _HEADER_BYTES = 4096
 _RECORD_BYTES = 64
+_BOOT_ID = "current"
 _REAL = SimpleNamespace(**vars(os), io_open=io.open)
 
 
@@ -55,6 +57,9 @@ class FileSystem:
     def list_patches(self):
         names = ("open", "close", "pread", "preadv", "pwrite", "fsync", "ftruncate", "fstatvfs", "posix_fallocate")
         patches = [(os, name, getattr(self, f"_{name}_file")) for name in names]
+        with suppress(ImportError):  # Releases have no such module.
+            flags = importlib.import_module("kvferry.kvstore.disk.dirty_flags")
+            patches.append((flags, "read_boot_id", lambda: _BOOT_ID))
         return [*patches, (os, "fdatasync", self._fsync_file), (io, "open", self._open_stream)]
 
     def unlock(self, process):
@@ -73,6 +78,10 @@ class FileSystem:
             writes = self._unsynced.pop(path)
             for offset, before in reversed(writes[self._random.choice((0, self._random.randint(0, len(writes)))) :]):
                 _overwrite(path, offset, before)
+        # Simulated hosts share one boot ID, so the flags on these drives get that of an earlier boot instead.
+        for drive in drives:
+            for flag in list(drive.path.rglob(f"dirty-{_BOOT_ID}-*")):
+                flag.replace(flag.with_name("dirty-earlier-0"))
 
     def damage(self, drive):
         """Flip a bit in some of a drive's blocks or records, or in all of them."""

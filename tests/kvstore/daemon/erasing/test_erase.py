@@ -13,7 +13,7 @@ from kvferry.control import Acquire, Lease
 from kvferry.errors import ConfigError
 from kvferry.keys import derive_namespace
 from kvferry.kvstore.daemon.pools import memory
-from kvferry.kvstore.disk import closed_formats
+from kvferry.kvstore.disk import closed_formats, dirty_flags
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import OrderUpdate
@@ -131,6 +131,43 @@ def test_erase_goes_on_past_disk_files_that_it_cannot_change(erase, start, count
     monkeypatch.setattr(closed_formats, "_read_records", fail_for_the_first)
     assert erase([sidecar], "--everything")[0] == 1
     assert {count("first")["disk"], count("second")["disk"]} == {0, NUM_BLOCKS}
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_erase_after_a_power_failure_zeroes_erased_bytes_under_the_record_of_another_tenant(
+    erase, start, count, tmp_path, is_open
+):
+    sidecar = start(object_url="")
+    put(sidecar, "globex")
+    put(sidecar, "initech")
+    wait_until(lambda: sidecar.status("store0").disk.blocks == 2 * NUM_BLOCKS)
+    (contents,) = (tmp_path / "disks").rglob("blocks")
+    (flag,) = dirty_flags.list_flags(contents.parent)
+    assert not dirty_flags.may_be_torn(contents.parent)
+    sidecar.stop()
+    assert not flag.exists()
+    # The drive has kept globex's records, but not the writes that replaced acme's bytes.
+    contents.write_bytes(contents.read_bytes().replace(markers.make_marker("globex"), markers.make_marker("acme")))
+    flag.with_name(flag.name.replace(dirty_flags.read_boot_id(), "earlier")).touch()
+    sidecar.start()
+    if is_open:
+        assert count_hits(sidecar, "initech") == NUM_BLOCKS
+    assert count("acme")["disk"] == NUM_BLOCKS
+    assert erase([sidecar], "--tenant=acme")[0] == 0
+    assert not any(count("acme").values())
+    assert not dirty_flags.may_be_torn(contents.parent)
+    assert count_hits(sidecar, "initech") == NUM_BLOCKS
+
+
+def test_bytes_of_a_torn_slot_do_not_stay_in_memory_after_a_read(start, count, tmp_path):
+    sidecar = start(object_url="")
+    put(sidecar, "globex")
+    sidecar.stop()
+    (contents,) = (tmp_path / "disks").rglob("blocks")
+    contents.write_bytes(contents.read_bytes().replace(markers.make_marker("globex"), markers.make_marker("acme")))
+    sidecar.start()
+    assert count_hits(sidecar, "globex") == 0
+    assert count("acme") == {"memory": 0, "disk": NUM_BLOCKS, "bucket": 0}
 
 
 def test_erase_that_arrives_from_a_peer_is_logged_once_with_its_sender(start, caplog):
