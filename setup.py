@@ -7,6 +7,7 @@ compiler's sanitizers.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import runpy
 import shlex
@@ -16,6 +17,7 @@ import sysconfig
 import textwrap
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -43,11 +45,16 @@ SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
 REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
 # nanobind supports the stable ABI from Python 3.12 on, so one wheel serves all later versions.
 STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GIL_DISABLED")
-# Parsing these again for every source would take a quarter of the build's time.
-COMMON_HEADERS = "algorithm array atomic chrono cmath condition_variable deque functional map memory mutex string thread vector"
+FALLBACK_WARNING = """\
+WARNING: kvferry cannot build its native core, and will use the pure-Python fallback, which is slow and has no RDMA.
+  Cause: {reason}
+  Install a C++17 compiler and Python's headers (g++ and python3-dev on Debian). Then run make again, or repeat the pip install
+  with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an error, with the compiler's output.
+"""
 
 
-def can_preprocess(text: str) -> bool:
+def has_header(name: str) -> bool:
+    text = f"#include <{name}>\n"
     compiler = shlex.split(os.environ.get("CXX", "c++"))
     try:
         probe = subprocess.run([*compiler, "-x", "c++", "-E", "-"], input=text, text=True, capture_output=True, check=False)
@@ -56,19 +63,47 @@ def can_preprocess(text: str) -> bool:
     return probe.returncode == 0
 
 
-def has_header(name: str) -> bool:
-    return can_preprocess(f"#include <{name}>\n")
+def group_sources(sources: list[str]) -> dict[str, list[Path]]:
+    """Group the sources into named translation units, the largest first so that all cores finish together.
+
+    A unit is a folder, because parsing headers and instantiating templates for each file would take most of the build's time.
+    The bindings of a folder import its namespace, so each of those is a unit of its own.
+    """
+    units: dict[str, list[Path]] = {}
+    for source in map(Path, sources):
+        if source.is_relative_to(NANOBIND):
+            name = "bindings-nanobind"
+        elif source.parent.name == "bindings" and (NATIVE / source.stem).is_dir():
+            name = f"bindings-{source.stem}"
+        else:
+            name = source.parent.name
+        units.setdefault(name, []).append(source)
+    names = sorted(units, key=lambda name: sum(source.stat().st_size for source in units[name]), reverse=True)
+    return {name: units[name] for name in names}
 
 
-def is_gcc() -> bool:
-    return can_preprocess("#if !defined(__GNUC__) || defined(__clang__)\n#error\n#endif\n")
+def write_unit(path: Path, sources: list[Path]) -> None:
+    text = "".join(f'#include "{os.path.relpath(source, path.parent)}"\n' for source in sources)
+    if not path.exists() or path.read_text("utf-8") != text:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, "utf-8")
 
 
-def choose_extra_flags(source: str) -> list[str]:
+def choose_extra_flags(unit: str) -> list[str]:
     """Under a sanitizer, optimizing the bindings would take most of the build's time."""
-    is_binding = SANITIZE and ("/bindings/" in source or source.startswith(str(NANOBIND)))
-    is_cold = is_binding or (SANITIZE == "address" and "/relay/" not in source)  # Only routers run under that one.
+    is_binding = SANITIZE and unit.startswith("bindings")
+    is_cold = is_binding or (SANITIZE == "address" and unit != "relay")  # Only routers run under that one.
     return ["-O0"] if is_cold else []
+
+
+def show_in_installer(text: str) -> None:
+    """Write to the standard error of the parent process, because pip and uv discard the output of a build that succeeds."""
+    stream = Path(f"/proc/{os.getppid()}/fd/2")
+    with contextlib.suppress(OSError):
+        if not stream.samefile("/proc/self/fd/2"):
+            fd = os.open(stream, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
+            with os.fdopen(fd, "w") as file:
+                file.write(f"\n{text}")
 
 
 def make_extension() -> Extension:
@@ -121,35 +156,28 @@ class BuildCore(build_ext):
         except (BaseError, CCompilerError) as error:
             if REQUIRED:
                 raise
-            reason = textwrap.shorten(str(error), 120)
-            print(f"kvferry: cannot build the native core; using the slower pure-Python fallback: {reason}", file=sys.stderr)
+            warning = FALLBACK_WARNING.format(reason=textwrap.shorten(str(error), 120))
+            sys.stderr.write(warning)
+            if "build_ext" not in self.distribution.commands:
+                show_in_installer(warning)
 
     def _parallelize(self, compile_: Any, headers: list[str]) -> Any:
-        newest_header = max(Path(header).stat().st_mtime for header in headers)
-
-        def is_stale(source: str, output: str) -> bool:
-            return not Path(output).exists() or Path(output).stat().st_mtime < max(newest_header, Path(source).stat().st_mtime)
-
-        def compile_one(source: str, leading_flags: list[str], options: dict[str, Any]) -> str:
-            flags = {"extra_preargs": leading_flags, "extra_postargs": options["extra_postargs"] + choose_extra_flags(source)}
-            (output,) = compile_([source], **options | flags)
+        def compile_unit(name: str, sources: list[Path], position: str, options: dict[str, Any]) -> str:
+            unit = Path(self.build_temp, f"{name}.cpp")
+            write_unit(unit, sources)
+            (output,) = self.compiler.object_filenames([str(unit)], output_dir=self.build_temp)
+            changed_at = max(Path(each).stat().st_mtime for each in (unit, *sources, *headers))
+            if not Path(output).exists() or Path(output).stat().st_mtime < changed_at:
+                print(f"Compiling the native core: {name} ({position})\n", end="", flush=True)
+                flags = options["extra_postargs"] + choose_extra_flags(name)
+                compile_([str(unit)], **options | {"extra_postargs": flags})
             return str(output)
 
-        def precompile_headers(options: dict[str, Any]) -> list[str]:
-            """Return the flags that use the result. Unlike Clang, GCC ignores it for a source with other options."""
-            header = Path(self.build_temp, "common_headers.cpp")  # setuptools compiles only the suffixes of sources.
-            header.parent.mkdir(parents=True, exist_ok=True)
-            header.write_text("".join(f"#include <{name}>\n" for name in COMMON_HEADERS.split()))
-            Path(compile_one(str(header), ["-x", "c++-header"], options)).replace(f"{header}.gch")
-            return ["-include", str(header)]
-
         def compile_all(sources: list[str], **options: Any) -> list[str]:
-            outputs: list[str] = self.compiler.object_filenames(sources, output_dir=self.build_temp)
-            stale = [source for source, output in zip(sources, outputs, strict=True) if is_stale(source, output)]
-            flags = precompile_headers(options) if len(stale) > 1 and is_gcc() else []
+            units = group_sources(sources)
+            positions = [f"{number + 1} of {len(units)}" for number in range(len(units))]
             with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-                list(pool.map(lambda source: compile_one(source, flags, options), stale))
-            return outputs
+                return list(pool.map(partial(compile_unit, options=options), units, units.values(), positions))
 
         return compile_all
 

@@ -19,19 +19,19 @@ constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL;
 
 constexpr size_t segment_bytes(uint32_t capacity) { return kHeaderBytes + size_t{capacity} * sizeof(Announcement); }
 
-struct Preamble {
+bool is_valid_capacity(uint32_t capacity) { return capacity > 0 && capacity <= kMaxCapacity && (capacity & (capacity - 1)) == 0; }
+
+}  // namespace
+
+struct DoorbellPreamble {
     uint64_t magic;
     uint32_t version;
     uint32_t capacity;
 };
 
-bool is_valid_capacity(uint32_t capacity) { return capacity > 0 && capacity <= kMaxCapacity && (capacity & (capacity - 1)) == 0; }
-
-}  // namespace
-
 // The counters are written from different CPUs, so each has its own cache line.
 struct Doorbell::Header {
-    Preamble start;
+    DoorbellPreamble start;
     alignas(64) std::atomic<uint64_t> head;
     alignas(64) std::atomic<uint64_t> tail;
     alignas(64) std::atomic<uint32_t> sleeping;
@@ -43,7 +43,7 @@ std::pair<Fd, Fd> Doorbell::create(uint32_t capacity) {
     int fd = memfd_create("kvferry-doorbell", MFD_CLOEXEC | MFD_ALLOW_SEALING);
     if (fd < 0) throw_errno("memfd_create");
     Fd ring(fd);
-    const Preamble start{kMagic, kVersion, capacity};
+    const DoorbellPreamble start{kMagic, kVersion, capacity};
     if (ftruncate(fd, static_cast<off_t>(segment_bytes(capacity))) != 0) throw_errno("ftruncate");
     // Allocate up front: a page that cannot be allocated on first access would kill the process.
     int error = posix_fallocate(fd, 0, static_cast<off_t>(segment_bytes(capacity)));
@@ -60,7 +60,7 @@ Doorbell::Doorbell(int ring_fd, int event_fd) : event_(Fd::copy_of(event_fd)), w
     // Check the seal before the size, so that the file cannot shrink after the size is read.
     if (seals < 0 || (seals & F_SEAL_SHRINK) == 0 || fstat(ring_fd, &found) != 0)
         throw std::invalid_argument("the doorbell descriptor must be a sealed memfd");
-    Preamble start;
+    DoorbellPreamble start;
     if (pread(ring_fd, &start, sizeof start, 0) != static_cast<ssize_t>(sizeof start) || start.magic != kMagic ||
         start.version != kVersion || !is_valid_capacity(start.capacity) ||
         static_cast<size_t>(found.st_size) != segment_bytes(start.capacity))

@@ -8,6 +8,27 @@ import sys
 import pytest
 
 
+@pytest.fixture
+def project(tmp_path, pytestconfig):
+    shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
+    native = tmp_path / "kvferry/native"
+    native.mkdir(parents=True)
+    (common := tmp_path / "kvferry/common").mkdir()
+    shutil.copy(pytestconfig.rootpath / "kvferry/common/values.py", common)
+    (native / "module.cpp").touch()
+    (native / "module.hpp").touch()
+    return tmp_path
+
+
+def test_pip_shows_that_the_core_was_not_built(project):
+    (project / "pyproject.toml").write_text('[project]\nname = "sample"\nversion = "1"\n')
+    env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": ""}
+    command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-build-isolation", "--target=installed", "."]
+    result = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=True)
+    assert result.stderr.count("cannot build its native core") == 1
+    assert "--force-reinstall" in result.stderr
+
+
 @pytest.mark.parametrize(
     ("value", "status", "message"),
     [
@@ -16,16 +37,9 @@ import pytest
         ("maybe", 1, "invalid KVFERRY_REQUIRE_CORE 'maybe'"),
     ],
 )
-def test_require_core_setting_makes_a_failed_native_build_fatal(value, status, message, tmp_path, pytestconfig):
-    shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
-    native = tmp_path / "kvferry/native"
-    native.mkdir(parents=True)
-    (common := tmp_path / "kvferry/common").mkdir()
-    shutil.copy(pytestconfig.rootpath / "kvferry/common/values.py", common)
-    (native / "module.cpp").touch()
-    (native / "module.hpp").touch()
+def test_require_core_setting_makes_a_failed_native_build_fatal(value, status, message, project):
     env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": value}
     command = [sys.executable, "setup.py", "--quiet", "build_ext"]
-    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == status, result
     assert message in result.stderr

@@ -4,9 +4,6 @@
 namespace kvferry::bindings {
 namespace {
 
-// Opening a window of this many extents takes less time than losing the GIL to another thread and getting it back.
-constexpr size_t kMaxExtentsWithGil = 1024;
-
 // Reads the entries [first, end) of a tuple or list. Returns nothing unless they all exist and are ints below `num_blocks`.
 std::optional<std::vector<uint64_t>> read_table(nb::handle table, size_t first, size_t end, uint64_t num_blocks) {
     bool is_tuple = PyTuple_CheckExact(table.ptr());

@@ -104,7 +104,7 @@ struct BlockPattern {
 
 std::vector<uint64_t> own(const Words& words) { return {words.data(), words.data() + words.size()}; }
 
-void bind_hasher(nb::module_& m) {
+[[gnu::cold]] void bind_hasher(nb::module_& m) {
     nb::class_<BlockPattern>(m, "BlockPattern")
         .def("__init__",
              [](BlockPattern* self, Words offsets, Words lengths, uint64_t stride) {

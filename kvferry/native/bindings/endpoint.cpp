@@ -4,9 +4,6 @@
 namespace kvferry::bindings {
 namespace {
 
-// Opening a window of this many extents takes less time than losing the GIL to another thread and getting it back.
-constexpr size_t kMaxExtentsWithGil = 1024;
-
 using MemoryTuple = std::tuple<int, int, int, uint64_t, uint64_t, bool>;
 
 PeerMemories open_peer_memories(const std::vector<MemoryTuple>& given) {

@@ -37,7 +37,7 @@ namespace kvferry::bindings {
 namespace {
 
 // Queueing a write of this many extents takes less time than losing the GIL to another thread and getting it back.
-constexpr size_t kMaxExtentsWithGil = 256;
+constexpr size_t kMaxWriteExtentsWithGil = 256;
 // So does merging this many. The slots of a staging pool are mostly adjacent, so few extents remain of them.
 constexpr size_t kMaxMergedWithGil = 4096;
 
@@ -90,7 +90,7 @@ nb::object submit(const PyLink& self, uint64_t batch, int op, int traffic, uint6
             for (size_t i = 0; i < count; ++i) append(extents, {local_step[k] + local[i], remote_step[k] + remote[i], length[i]});
             if (!k && steps > 1) request.is_disjoint = Batches::are_copies_disjoint(extents, remote_step, steps);
         }
-        if (!released && extents.size() > kMaxExtentsWithGil) released.emplace();
+        if (!released && extents.size() > kMaxWriteExtentsWithGil) released.emplace();
         status = self.link->submit(request, std::move(extents));
     }
     if (status == Status::malformed) throw nb::value_error("a batch with this ID is already in flight");

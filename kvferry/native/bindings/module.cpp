@@ -1,9 +1,9 @@
 // Python bindings for kvferry.native._core. The API is documented in kvferry.transfer.native.fallback.
 #include "bindings/support.hpp"
 
-using namespace kvferry::bindings;
-
 NB_MODULE(_core, m) {
+    using namespace kvferry::bindings;
+
     nb::set_leak_warnings(false);
     // A relative import, so that tests can also load this library in the trees of releases, where the package has another name.
     const auto name = nb::cast<std::string>(m.attr("__name__"));

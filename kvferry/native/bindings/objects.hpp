@@ -8,6 +8,9 @@
 
 namespace kvferry::bindings {
 
+// Opening a window of this many extents takes less time than losing the GIL to another thread and getting it back.
+constexpr size_t kMaxExtentsWithGil = 1024;
+
 // The Python Link object. The bindings keep its endpoint alive with nb::keep_alive.
 struct PyLink {
     std::shared_ptr<Link> link;

@@ -90,7 +90,7 @@ struct Match {
     Ids ids;
 };
 
-void bind_key_map(nb::module_& m) {
+[[gnu::cold]] void bind_key_map(nb::module_& m) {
     nb::class_<KeyMap>(m, "KeyMap")
         .def(nb::init<size_t>())
         .def("__len__", &KeyMap::size)
@@ -123,7 +123,7 @@ void bind_key_map(nb::module_& m) {
         .def("trim", &KeyMap::trim);
 }
 
-void bind_policies(nb::module_& m, nb::class_<Table>& table) {
+[[gnu::cold]] void bind_policies(nb::module_& m, nb::class_<Table>& table) {
     using Values = nb::ndarray<const double, nb::ndim<2>, nb::c_contig, nb::device::cpu>;
     nb::class_<Adaptive>(m, "Ranking")
         .def_rw("now", &Adaptive::now)
@@ -157,7 +157,7 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
     table.def(name, [get](Table& t, int64_t block) { return get(t, to_id(t, block)); });
 }
 
-void bind_fields(nb::class_<Table>& table) {
+[[gnu::cold]] void bind_fields(nb::class_<Table>& table) {
     bind_field(table, "get_state", [](Table& t, Id id) -> int { return t.records[id].state(); });
     bind_field(table, "get_pin", [](Table& t, Id id) -> int { return t.records[id].pin; });
     bind_field(table, "get_uses", [](Table& t, Id id) -> int { return t.records[id].uses; });
@@ -193,7 +193,7 @@ void bind_fields(nb::class_<Table>& table) {
         });
 }
 
-void bind_lookups(nb::module_& m, nb::class_<Table>& table) {
+[[gnu::cold]] void bind_lookups(nb::module_& m, nb::class_<Table>& table) {
     nb::class_<Match>(m, "Match")
         .def("__len__", [](Match& match) { return match.ids.size(); })
         .def("join_keys", [](Match& match) { return nb::bytes(match.keys.data(), match.keys.size() * sizeof(Key)); })
@@ -237,7 +237,7 @@ void bind_lookups(nb::module_& m, nb::class_<Table>& table) {
         });
 }
 
-void bind_scans(nb::class_<Table>& table) {
+[[gnu::cold]] void bind_scans(nb::class_<Table>& table) {
     table
         .def("list_keys", [](Table& t, size_t start, size_t count, std::optional<std::string> name) {
             Tenant* tenant = name ? t.namespaces.find_tenant(*name) : nullptr;
@@ -334,7 +334,7 @@ void release(Table& t, Object hold, nb::dict anchors, double until, double now) 
     t.release(ids, nb::cast<size_t>(hold.attr("shared")), duplicates, until, now);
 }
 
-void bind_holds(nb::class_<Table>& table) {
+[[gnu::cold]] void bind_holds(nb::class_<Table>& table) {
     table.def("store", store)
         .def("release", release)
         .def("share", [](Table& t, Object blocks, size_t num_held, bool counts, Name space, Name tenant) {
@@ -361,7 +361,7 @@ void bind_holds(nb::class_<Table>& table) {
         .def("add_quarantined", [](Table& t, Object blocks, int change) { t.add_quarantined(read_ids(t, blocks), change); });
 }
 
-void bind_cache(nb::class_<Table>& table) {
+[[gnu::cold]] void bind_cache(nb::class_<Table>& table) {
     table.def("set_quotas", &Table::set_quotas)
         .def("end_retention", &Table::end_retention)
         .def("make_room", &Table::make_room)

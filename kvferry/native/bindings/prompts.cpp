@@ -82,7 +82,7 @@ nb::tuple add_prompt(misses::PromptIndex& index, const HeldPrompt& held, nb::han
         reasoning ? nb::object(nb::make_tuple(*reasoning, prompt.measure(0, *reasoning))) : nb::none());
 }
 
-void bind_misses(nb::module_& m) {
+[[gnu::cold]] void bind_misses(nb::module_& m) {
     nb::class_<HeldPrompt>(m, "Prompt")
         .def(nb::init<uint64_t, nb::handle, nb::handle, nb::handle, bool, bool>())
         .def_prop_ro("first_index", [](const HeldPrompt& held) { return held.prompt.first_index; })

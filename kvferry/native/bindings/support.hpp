@@ -53,18 +53,18 @@ inline void require(bool condition, const char* message) {
     if (!condition) throw nb::value_error(message);
 }
 
-// Each is defined in the file of its name.
-void bind_benchmarks(nb::module_& m);
-void bind_blocks(nb::module_& m);
-void bind_buffers(nb::module_& m);
-void bind_doorbell(nb::module_& m);
-void bind_endpoint(nb::module_& m);
-void bind_link(nb::module_& m);
-void bind_poller(nb::module_& m);
-void bind_pool(nb::module_& m);
-void bind_prompts(nb::module_& m);
-void bind_relay(nb::module_& m);
-void bind_sockets(nb::module_& m);
-void bind_verbs(nb::module_& m);
+// Each is defined in the file of its name. They run once, so optimizing them for speed would only slow the build.
+[[gnu::cold]] void bind_benchmarks(nb::module_& m);
+[[gnu::cold]] void bind_blocks(nb::module_& m);
+[[gnu::cold]] void bind_buffers(nb::module_& m);
+[[gnu::cold]] void bind_doorbell(nb::module_& m);
+[[gnu::cold]] void bind_endpoint(nb::module_& m);
+[[gnu::cold]] void bind_link(nb::module_& m);
+[[gnu::cold]] void bind_poller(nb::module_& m);
+[[gnu::cold]] void bind_pool(nb::module_& m);
+[[gnu::cold]] void bind_prompts(nb::module_& m);
+[[gnu::cold]] void bind_relay(nb::module_& m);
+[[gnu::cold]] void bind_sockets(nb::module_& m);
+[[gnu::cold]] void bind_verbs(nb::module_& m);
 
 }  // namespace kvferry::bindings

@@ -76,7 +76,7 @@ void connect_without_gil(nb::handle qp, nb::bytes gid, nb::kwargs fields) {
     connect_pair(raw, to);
 }
 
-void bind_noop_provider(nb::module_& m) {
+[[gnu::cold]] void bind_noop_provider(nb::module_& m) {
     nb::class_<NoopPair>(m, "NoopPair")
         .def(
             "__init__",

@@ -20,10 +20,10 @@ constexpr double kReleaseCheckSeconds = 0.05;
 // How often a rail that waits for memory windows checks for them, and for how many grants it may wait.
 constexpr double kDeferredCheckSeconds = 1e-3;
 constexpr size_t kMaxDeferred = 4096;
-constexpr int kPollsPerYield = 16;
+constexpr int kTargetPollsPerYield = 16;
 // After a slice of this size the rail sleeps. At line rate, spinning for the next would occupy a core per rail.
 constexpr uint64_t kBulkBytes = 256 << 10;
-constexpr int kCompletions = 32;
+constexpr int kTargetCompletions = 32;
 // A rail that has given access to a grant also wakes this often, in case a device drops a solicited event.
 constexpr double kMaxSleepSeconds = 0.25;
 constexpr size_t kMaxEnding = 16 * kOpSlots;
@@ -85,7 +85,7 @@ Next VerbsTarget::serve(Stream& stream, Waiter& waiter) {
     if (rail.policy.region_keys && fence_closed_windows(rail)) waiter.wake_at(now() + kReleaseCheckSeconds);
     serve_deferred(rail);
     if (progress(rail) || (rail.pool && rail.pool->adjust())) return Next::again;
-    if (!rail.is_bulk && waiter.may_spin() && rail.spinner.spin([&] { return progress(rail); }, kPollsPerYield)) return Next::again;
+    if (!rail.is_bulk && waiter.may_spin() && rail.spinner.spin([&] { return progress(rail); }, kTargetPollsPerYield)) return Next::again;
     rail.notifier.flush();
     arm(rail, waiter);
     if (progress(rail)) return Next::again;
@@ -123,12 +123,12 @@ void VerbsTarget::Rail::end(Status status, std::string reason) {
 }
 
 bool VerbsTarget::take_arrivals(Rail& rail) {
-    ibv_wc seen[kCompletions];
+    ibv_wc seen[kTargetCompletions];
     bool any = false;
     // One pass over `slots` completions covers all that were pending on entry, and keeps a busy sender from starving
     // other work.
     for (uint32_t taken = 0; taken < rail.slots && !rail.done;) {
-        int count = rail.queue.poll_recv(seen, kCompletions);
+        int count = rail.queue.poll_recv(seen, kTargetCompletions);
         if (!count) break;
         any = true;
         if (count > 0) rail.num_posted_receives -= static_cast<uint32_t>(count), taken += static_cast<uint32_t>(count);
@@ -348,9 +348,9 @@ void VerbsTarget::Rail::revoke(uint64_t window, uint32_t epoch) {
 // Takes the completions of a failed queue pair, and returns whether no remote write can execute any more.
 bool VerbsTarget::poll_flush(Rail& rail) {
     bool is_destroyed = rail.queue.is_destroyed();  // Checked first, so that no completion can follow those below.
-    ibv_wc seen[kCompletions];
+    ibv_wc seen[kTargetCompletions];
     while (rail.num_posted_receives) {
-        int count = rail.queue.poll_recv(seen, kCompletions);
+        int count = rail.queue.poll_recv(seen, kTargetCompletions);
         if (count <= 0) return is_destroyed;
         rail.num_posted_receives -= static_cast<uint32_t>(count);
         // The NIC has acknowledged these writes, so the initiator will not repeat them on another rail.

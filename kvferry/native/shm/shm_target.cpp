@@ -5,7 +5,7 @@ namespace kvferry {
 namespace {
 
 // Copying a smaller slice costs less than waking a helper for the slices behind it.
-constexpr uint64_t kMinOffloadBytes = 128 << 10;
+constexpr uint64_t kMinOffloadSliceBytes = 128 << 10;
 
 }  // namespace
 
@@ -110,7 +110,7 @@ bool ShmTarget::handle(Command& command, std::vector<uint8_t>& body) {
         case Kind::write: break;
         default: return false;
     }
-    if (command.nbytes >= kMinOffloadBytes && !commands_.is_empty())
+    if (command.nbytes >= kMinOffloadSliceBytes && !commands_.is_empty())
         link->context->tasks.offer([self = shared_from_this(), own = std::vector<uint8_t>()]() mutable { return self->assist(own); });
     write(command, body, false);
     return true;

@@ -9,15 +9,15 @@ namespace {
 // A stream is closed if receiving a started frame, or sending a reply, takes longer than this.
 constexpr double kFrameSeconds = 10;
 // Each socket poll is a system call, so yield after only a few.
-constexpr int kPollsPerYield = 4;
+constexpr int kTargetPollsPerYield = 4;
 // Slices up to this size do not justify migrating the thread to a free CPU.
 constexpr uint64_t kSmallSliceBytes = 64 << 10;
 constexpr uint64_t kScratchBytes = 256 << 10;
 constexpr double kClaimRetrySeconds = 1e-3;
 
-enum class Phase { command, note, extents, claim, payload, reply };
-
 }  // namespace
+
+enum class Phase { command, note, extents, claim, payload, reply };
 
 struct TcpTarget::TcpStream final : Stream {
     TcpStream(Fd sock, EventQueue& events, CpuBalancer& balancer)
@@ -94,7 +94,7 @@ Next TcpTarget::serve(Stream& stream, Waiter& waiter) {
         SpinWait& spinner = s.is_between_frames() ? s.command_spinner : s.payload_spinner;
         uint64_t before = s.in.num_received();
         auto progresses = [&] { return (io = serve_frame(s)) != Io::blocked || s.in.num_received() != before; };
-        if (!spinner.spin(progresses, kPollsPerYield)) s.outwaited = &spinner;
+        if (!spinner.spin(progresses, kTargetPollsPerYield)) s.outwaited = &spinner;
         else if (io == Io::blocked) return Next::again;
     }
     if (io == Io::blocked) return wait(s, waiter);
