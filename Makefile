@@ -10,7 +10,8 @@ PYTHON ?= $(shell /usr/bin/python3 -c '$(PYTHON_IS_USABLE)' 2>/dev/null && echo 
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 # install or skip.
 SYSTEM_PACKAGES ?= install
-INSTALL_FLAGS ?=
+# Most installed modules are never imported, so compiling bytecode on first use is faster.
+INSTALL_FLAGS ?= --no-compile
 ARGS ?=
 ENGINE ?=
 # The number of pytest processes. 0 runs the tests serially.
@@ -34,7 +35,12 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 
 VENV := .venv
 BIN := $(VENV)/bin
+# These files mark the steps of the setup. INSTALLED is enough to serve requests, and READY adds the development tools.
+BUILD_TOOLS := $(VENV)/.build-tools
+DEPENDENCIES := $(VENV)/.dependencies
+INSTALLED := $(VENV)/.installed
 READY := $(VENV)/.ready
+DEMO_MODEL := $(VENV)/.demo-model
 CORE := $(VENV)/.core
 HEADERS := $(VENV)/.headers
 PROTO_VENV := .venv-proto
@@ -65,6 +71,9 @@ define install-torch
 then echo "Installing $(2) from $(TORCH_INDEX)"; $(pip-install) --no-deps --index-url '$(TORCH_INDEX)' "$(2)"; \
 else echo "Installing $(2) from pip's default index"; $(pip-install) --no-deps "$(2)"; fi
 endef
+# Makes the targets that follow it side by side, so that downloads overlap with compiling.
+CONCURRENTLY := --jobs=3 --silent --no-print-directory SYSTEM_PACKAGES=skip
+INSTALL_KVFERRY = $(call pip-install,$(VENV)) --constraint constraints.txt --no-build-isolation
 
 .DELETE_ON_ERROR:
 .PHONY: help help-all demo bench setup system-packages test test-slow test-ci test-fallback test-rdma sim sim-handoff chaos \
@@ -89,7 +98,9 @@ help-all:
 	@$(call list-targets,Benchmarks:,$(HELP_BENCHMARKS))
 	@$(call list-targets,Building and checking:,[a-z0-9-]+,$(HELP_GROUPED))
 
-demo: $(if $(USES_VLLM),setup-vllm,setup) ## serve requests through a local prefill/decode cluster; ENGINE=vllm uses real vLLM
+demo: system-packages ## serve requests through a local prefill/decode cluster; ENGINE=vllm uses real vLLM
+	@$(MAKE) $(CONCURRENTLY) $(CORE) $(INSTALLED) $(if $(findstring --model,$(ARGS))$(KVFERRY_MODEL),,$(DEMO_MODEL)) \
+		$(if $(USES_VLLM),$(VLLM_VENV)/bin/kvferry)
 ifdef USES_VLLM
 	$(VLLM_VENV)/bin/python -m kvferry.cli demo --engine vllm $(ARGS)
 else
@@ -99,7 +110,8 @@ endif
 bench: setup ## run benchmarks; ARGS goes to `kvferry bench`
 	$(BIN)/kvferry bench $(ARGS)
 
-setup: $(CORE) ## create .venv with all dependencies and build the native core
+setup: system-packages ## create .venv with all dependencies and build the native core
+	@$(MAKE) $(CONCURRENTLY) $(CORE) $(READY)
 
 system-packages: ## install the Debian packages for all targets; each target also installs its own
 ifeq ($(SYSTEM_PACKAGES),install)
@@ -177,29 +189,51 @@ clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) .venv-* .tools */native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
-$(READY): pyproject.toml constraints.txt Makefile | system-packages
+$(BUILD_TOOLS): pyproject.toml constraints.txt Makefile | system-packages
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "kvferry needs Python 3.11 or newer. Select one with make PYTHON=...")'
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { echo '$(PYTHON) cannot create virtual environments. Install its venv package, such as python3-venv.' >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 && [ "$$($(BIN)/python -c '$(PYTHON_IDENTITY)')" = "$$($(PYTHON) -c '$(PYTHON_IDENTITY)')" ] \
-	|| { echo 'Creating $(VENV) (a few minutes, 1.5 GB)'; $(PYTHON) -m venv --clear $(VENV); }
+	|| { echo 'Creating $(VENV)'; $(PYTHON) -m venv --clear $(VENV); }
 	$(call pip-install,$(VENV)) --constraint constraints.txt nanobind setuptools
+	@touch $@
+
+# pip installs a project's dependencies only after it has built the project, so they are listed for it here.
+$(DEPENDENCIES): $(BUILD_TOOLS)
 	$(call install-torch,$(VENV),$$(grep '^torch==' constraints.txt))
-	@echo 'Installing dependencies and compiling the native core (a minute or two)'
-	$(call pip-install,$(VENV)) --constraint constraints.txt --no-build-isolation --editable '.[router,worker,redis,object,dev]'
+	@echo 'Installing the dependencies of the router and the reference engine'
+	@$(BIN)/python scripts/list_requirements.py router worker >$@.txt
+	$(call pip-install,$(VENV)) --constraint constraints.txt --requirement $@.txt
+	@touch $@
+
+$(INSTALLED): $(DEPENDENCIES) | $(CORE)
+	@echo 'Installing kvferry'
+	$(INSTALL_KVFERRY) --no-deps --editable .
+	@touch $@
+
+$(READY): $(INSTALLED)
+	@echo 'Installing the development tools'
+	$(INSTALL_KVFERRY) --editable '.[router,worker,redis,object,dev]'
+	@touch $@
+
+# This only saves the demo time, and the demo explains any failure. Without the import, each engine would compile the same bytecode.
+$(DEMO_MODEL): $(DEPENDENCIES)
+	@echo "Fetching the demo's model"
+	@$(BIN)/python -c 'from kvferry import config; from kvferry.workers import models; models.resolve_model(config.UpConfig().model)' 2>/dev/null & \
+	$(BIN)/python -c 'from transformers import LlamaForCausalLM' 2>/dev/null; wait
 	@touch $@
 
 # Lists the optional headers that exist. The file changes, and the core is rebuilt, only when one appears or disappears.
-$(HEADERS): system-packages | $(READY)
+$(HEADERS): system-packages | $(BUILD_TOOLS)
 	@found=$$(ls /usr/include/infiniband/verbs.h /usr/include/xxhash.h 2>/dev/null); \
 	echo "$$found" | cmp -s - $@ || echo "$$found" >$@
 
-# The build is incremental. If it fails, setup.py prints a warning and kvferry uses the pure-Python fallback.
-$(CORE): $(READY) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
+# The build is incremental. If it fails, setup.py prints a warning, kvferry uses the pure-Python fallback, and the next make retries.
+$(CORE): $(BUILD_TOOLS) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
 	$(BIN)/python setup.py --quiet build_ext --inplace
-	@touch $@
+	@if ls kvferry/native/_core.*.so >/dev/null 2>&1; then touch $@; fi
 
 # This file changes when .venv is recreated for another interpreter, which the vLLM environment must follow to load the core.
-$(VENV)/pyvenv.cfg: | $(READY) ;
+$(VENV)/pyvenv.cfg: | $(BUILD_TOOLS) ;
 
 $(PROTO_READY): proto/requirements.txt | system-packages
 	@$(PROTO_VENV)/bin/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(PROTO_VENV)
