@@ -1,14 +1,14 @@
 # `kvferry bench turns` on the CPU. With more new tokens, attention would hide the host's work.
 TURNS_MODEL := build/turns
-TURNS_FLAGS := --model $(TURNS_MODEL) --fastokens --new-tokens 128 --pool-bytes 128MiB
+TURNS_FLAGS := --model $(TURNS_MODEL) --new-tokens 128 --pool-bytes 128MiB
 
 ifneq ($(filter sglang SGLang SGLANG,$(ENGINE)),)
 TURNS_ENGINE := $(SGLANG_VENV)/.linked
 TURNS_COMMAND := $(SGLANG_RUN) $(BIN)/python -m tests.sglang bench turns --engine sglang
 PACKAGES.bench-turns := $(PACKAGES.setup-sglang)
 else
-TURNS_ENGINE := .venv-vllm-$(CPU_VLLM)/bin/kvferry
-TURNS_COMMAND := .venv-vllm-$(CPU_VLLM)/bin/python -m tests.kvferry.bench.forked_turns --vllm-args=--enforce-eager
+TURNS_ENGINE := $(VLLM_VENV)/bin/kvferry
+TURNS_COMMAND := $(VLLM_VENV)/bin/python -m tests.kvferry.bench.forked_turns --vllm-args=--enforce-eager
 PACKAGES.bench-turns := $(PACKAGES.setup-vllm)
 endif
 
