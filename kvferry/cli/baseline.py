@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -25,8 +27,29 @@ class Prompt:
     max_tokens: int
 
 
-async def generate(model_dir: Path, dtype: str, prompts: Sequence[Prompt]) -> list[tuple[int, ...]]:
-    """Return the greedy output tokens for each prompt. Raises InternalError if the subprocess fails."""
+class Baseline:
+    """A subprocess that works on prompts while its caller goes on."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+
+    def submit(self, prompt: Prompt) -> None:
+        if self._process.stdin is not None:
+            self._process.stdin.write(f"{json.dumps(asdict(prompt))}\n".encode())
+
+    async def finish(self) -> list[tuple[int, ...]]:
+        """Return the greedy output tokens for each submitted prompt. Raises InternalError if the subprocess fails."""
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+        output, errors = await self._process.communicate()
+        if self._process.returncode:
+            why = errors.decode(errors="replace").strip().rpartition("\n")[2]
+            raise InternalError("the baseline run with transformers failed", why=why)
+        return [tuple(tokens) for tokens in json.loads(output)]
+
+
+@contextlib.asynccontextmanager
+async def start_baseline(model_dir: Path, dtype: str) -> AsyncIterator[Baseline]:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__, str(model_dir), dtype),
         stdin=asyncio.subprocess.PIPE,
@@ -35,17 +58,21 @@ async def generate(model_dir: Path, dtype: str, prompts: Sequence[Prompt]) -> li
         process_group=0,  # only the parent handles Ctrl-C
     )
     try:
-        output, errors = await process.communicate(json.dumps([asdict(prompt) for prompt in prompts]).encode())
+        yield Baseline(process)
     finally:
         await kill_child(process)
-    if process.returncode:
-        why = errors.decode(errors="replace").strip().rpartition("\n")[2]
-        raise InternalError("the baseline run with transformers failed", why=why)
-    return [tuple(tokens) for tokens in json.loads(output)]
+
+
+async def generate(model_dir: Path, dtype: str, prompts: Sequence[Prompt]) -> list[tuple[int, ...]]:
+    """Return the greedy output tokens for each prompt. Raises InternalError if the subprocess fails."""
+    async with start_baseline(model_dir, dtype) as baseline:
+        for prompt in prompts:
+            baseline.submit(prompt)
+        return await baseline.finish()
 
 
 def _generate(model_dir: str, dtype: str) -> list[list[int]]:
-    """Return the greedy output tokens for the JSON prompts on standard input."""
+    """Return the greedy output tokens for the prompts on standard input, each a line of JSON."""
     import torch
     from transformers import AutoModelForCausalLM
     from transformers.utils import logging
@@ -55,7 +82,8 @@ def _generate(model_dir: str, dtype: str) -> list[list[int]]:
     model: Any = AutoModelForCausalLM.from_pretrained(model_dir, dtype=getattr(torch, dtype), local_files_only=True)
     model.eval()
     outputs = []
-    for prompt in (Prompt(**each) for each in json.load(sys.stdin)):
+    for line in sys.stdin:
+        prompt = Prompt(**json.loads(line))
         ids = torch.tensor([prompt.token_ids])
         with torch.inference_mode():
             whole = model.generate(
@@ -71,4 +99,5 @@ def _generate(model_dir: str, dtype: str) -> list[list[int]]:
 
 if __name__ == "__main__":
     die_with_parent()
+    os.nice(5)  # The demo times its own requests meanwhile.
     print(json.dumps(_generate(*sys.argv[1:])))

@@ -16,7 +16,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from kvferry.cli.baseline import Prompt, generate
+from kvferry.cli.baseline import Prompt, start_baseline
 from kvferry.cli.demo_vllm import VllmDemo
 from kvferry.common.terminal import create_console, join_lines, styled
 from kvferry.common.values import format_count
@@ -72,18 +72,9 @@ def run(config: DemoConfig) -> int:
 
     async def demonstrate(running: RunningCluster) -> int:
         if vllm:
-            with console.status("waiting for the single vLLM"):
-                await vllm.wait_for_baseline()
-        completions = [await _send(running, console, name, vllm) for name in _REQUESTS]
-        with console.status(f"running {baseline} for comparison"):
-            if vllm:
-                expected = [
-                    (await asyncio.to_thread(_stream, name, vllm.baseline_url, running.model)).token_ids for name in _REQUESTS
-                ]
-            else:
-                prompts = [Prompt(completion.prompt_ids, completion.max_tokens) for completion in completions]
-                expected = await generate(running.model_dir, config.dtype, prompts)
-        rows = [(completion, completion.token_ids == tokens) for completion, tokens in zip(completions, expected, strict=True)]
+            rows = await _compare_with_vllm(running, console, vllm)
+        else:
+            rows = await _compare_with_transformers(running, console, config.dtype)
         if config.json:
             print(json.dumps({"rows": [{**asdict(completion), "equal": equal} for completion, equal in rows]}))
         else:
@@ -91,6 +82,30 @@ def run(config: DemoConfig) -> int:
         return 0 if all(equal for _, equal in rows) else EXIT_FAILED
 
     return with_cluster(config, console, demonstrate, vllm.processes if vllm else processes)
+
+
+async def _compare_with_vllm(running: RunningCluster, console: Console, vllm: VllmDemo) -> list[tuple[_Completion, bool]]:
+    with console.status("waiting for the single vLLM"):
+        await vllm.wait_for_baseline()
+    completions = [await _send(running, console, name, vllm) for name in _REQUESTS]
+    rows = []
+    with console.status("running a single vLLM for comparison"):
+        for completion in completions:
+            expected = await asyncio.to_thread(_stream, completion.name, vllm.baseline_url, running.model)
+            rows.append((completion, completion.token_ids == expected.token_ids))
+    return rows
+
+
+async def _compare_with_transformers(running: RunningCluster, console: Console, dtype: str) -> list[tuple[_Completion, bool]]:
+    completions = []
+    async with start_baseline(running.model_dir, dtype) as baseline:
+        for name in _REQUESTS:
+            completion = await _send(running, console, name, None)
+            baseline.submit(Prompt(completion.prompt_ids, completion.max_tokens))
+            completions.append(completion)
+        with console.status("running transformers for comparison"):
+            expected = await baseline.finish()
+    return [(completion, completion.token_ids == tokens) for completion, tokens in zip(completions, expected, strict=True)]
 
 
 async def _send(running: RunningCluster, console: Console, name: str, vllm: VllmDemo | None) -> _Completion:
