@@ -189,12 +189,13 @@ clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) .venv-* .tools */native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
+# The pip of Debian 12 takes three times as long to resolve the dependencies.
 $(BUILD_TOOLS): pyproject.toml constraints.txt Makefile | system-packages
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "kvferry needs Python 3.11 or newer. Select one with make PYTHON=...")'
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { echo '$(PYTHON) cannot create virtual environments. Install its venv package, such as python3-venv.' >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 && [ "$$($(BIN)/python -c '$(PYTHON_IDENTITY)')" = "$$($(PYTHON) -c '$(PYTHON_IDENTITY)')" ] \
 	|| { echo 'Creating $(VENV)'; $(PYTHON) -m venv --clear $(VENV); }
-	$(call pip-install,$(VENV)) --constraint constraints.txt nanobind setuptools
+	$(call pip-install,$(VENV)) --constraint constraints.txt --upgrade nanobind pip setuptools
 	@touch $@
 
 # pip installs a project's dependencies only after it has built the project, so they are listed for it here.
