@@ -39,7 +39,8 @@ async def remove_interrupted_uploads(bucket: Bucket) -> None:
 async def describe_versioning(bucket: Bucket) -> str:
     """Return a message if the bucket keeps the objects that are deleted, and otherwise "". Raises KvferryError."""
     ledger = await bucket.inspect(LEDGER_NAME)
-    if ledger is not None and ledger.version and await keeps_versions(bucket):
+    may_have_versions = ledger is None or ledger.version  # A full bucket may have refused the ledger.
+    if may_have_versions and await keeps_versions(bucket):
         return f"{bucket.url} has versioning, so deleted objects can still be read. {VERSIONS_HINT}"
     return ""
 
