@@ -2,15 +2,17 @@
 
 The core is optional: without a C++ compiler the package still installs and uses the slower pure-Python fallback.
 ``KVFERRY_REQUIRE_CORE=1`` makes a failed build an error. ``KVFERRY_SANITIZE=address,undefined`` or ``thread`` enables the
-compiler's sanitizers.
+compiler's sanitizers. ``MAX_JOBS`` limits how many compilers run at once.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import runpy
 import shlex
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -19,12 +21,11 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import nanobind
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
-from setuptools.errors import BaseError, CCompilerError
+from setuptools.errors import BaseError, CCompilerError, CompileError
 
 
 def read_boolean(variable: str) -> bool:
@@ -38,6 +39,14 @@ def read_boolean(variable: str) -> bool:
         sys.exit(f"kvferry: invalid {variable} {text!r}: {error}")
 
 
+def read_max_jobs() -> int:
+    """Read MAX_JOBS, which the builds of PyTorch and vLLM also obey. Unset or 0 means one job for each core."""
+    text = os.environ.get("MAX_JOBS", "").strip() or "0"
+    if not text.isdecimal():
+        sys.exit(f"kvferry: invalid MAX_JOBS {text!r}: expected a number of jobs")
+    return int(text) or len(os.sched_getaffinity(0))
+
+
 ROOT = Path(__file__).parent
 NATIVE = Path("kvferry/native")
 NANOBIND = Path(nanobind.include_dir()).parent
@@ -48,8 +57,8 @@ STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GI
 FALLBACK_WARNING = """\
 WARNING: kvferry cannot build its native core, and will use the pure-Python fallback, which is slow and has no RDMA.
   Cause: {reason}
-  Install a C++17 compiler and Python's headers (g++ and python3-dev on Debian). Then run make again, or repeat the pip install
-  with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an error, with the compiler's output.
+  It needs a C++17 compiler and Python's headers (g++ and python3-dev on Debian). To retry, run make again, or repeat the pip
+  install with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an error, with the compiler's output.
 """
 
 
@@ -94,6 +103,26 @@ def choose_extra_flags(unit: str) -> list[str]:
     is_binding = SANITIZE and unit.startswith("bindings")
     is_cold = is_binding or (SANITIZE == "address" and unit != "relay")  # Only routers run under that one.
     return ["-O0"] if is_cold else []
+
+
+def compile_object(command: list[str], output: Path) -> None:
+    """Run the compiler, and create ``output`` only if it succeeds. Raises CompileError with the cause.
+
+    A killed compiler can leave an empty object, which a later build would link without complaint.
+    """
+    unfinished = output.with_suffix(".unfinished")
+    output.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        result = subprocess.run([*command, "-o", unfinished], stderr=subprocess.PIPE, text=True, errors="replace", check=False)
+    except OSError as error:
+        raise CompileError(f"cannot run {command[0]}: {error.strerror}") from error
+    sys.stderr.write(result.stderr)
+    if result.returncode == -signal.SIGKILL or (result.returncode and re.search("Killed|out of memory", result.stderr)):
+        raise CompileError("the compiler was killed or ran out of memory; MAX_JOBS=1 needs the least memory")
+    if result.returncode:
+        first_error = re.search("error: (.+)", result.stderr)
+        raise CompileError(first_error[1] if first_error else f"{command[0]} exited with status {result.returncode}")
+    unfinished.replace(output)
 
 
 def show_in_installer(text: str) -> None:
@@ -149,7 +178,7 @@ class BuildCore(build_ext):
         self.build_temp = f"build/native/{zlib.crc32(repr(options).encode()):08x}"
         # Add nanobind's source only now, because the declared sources are copied into the sdist.
         ext.sources = [*ext.sources, str(NANOBIND / "src/nb_combined.cpp")]
-        self.compiler.compile = self._parallelize(self.compiler.compile, ext.depends)
+        self.compiler.compile = partial(self._compile_all, ext)
         Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
         try:
             super().build_extension(ext)
@@ -161,25 +190,25 @@ class BuildCore(build_ext):
             if "build_ext" not in self.distribution.commands:
                 show_in_installer(warning)
 
-    def _parallelize(self, compile_: Any, headers: list[str]) -> Any:
-        def compile_unit(name: str, sources: list[Path], position: str, options: dict[str, Any]) -> str:
-            unit = Path(self.build_temp, f"{name}.cpp")
-            write_unit(unit, sources)
-            (output,) = self.compiler.object_filenames([str(unit)], output_dir=self.build_temp)
-            changed_at = max(Path(each).stat().st_mtime for each in (unit, *sources, *headers))
-            if not Path(output).exists() or Path(output).stat().st_mtime < changed_at:
-                print(f"Compiling the native core: {name} ({position})\n", end="", flush=True)
-                flags = options["extra_postargs"] + choose_extra_flags(name)
-                compile_([str(unit)], **options | {"extra_postargs": flags})
-            return str(output)
+    def _compile_all(self, ext: Extension, sources: list[str], **_: object) -> list[str]:
+        units = group_sources(sources)
+        positions = [f"{number + 1} of {len(units)}" for number in range(len(units))]
+        with ThreadPoolExecutor(read_max_jobs()) as pool:
+            return list(pool.map(partial(self._compile_unit, ext), units, units.values(), positions))
 
-        def compile_all(sources: list[str], **options: Any) -> list[str]:
-            units = group_sources(sources)
-            positions = [f"{number + 1} of {len(units)}" for number in range(len(units))]
-            with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-                return list(pool.map(partial(compile_unit, options=options), units, units.values(), positions))
-
-        return compile_all
+    def _compile_unit(self, ext: Extension, name: str, sources: list[Path], position: str) -> str:
+        unit = Path(self.build_temp, f"{name}.cpp")
+        write_unit(unit, sources)
+        (output,) = map(Path, self.compiler.object_filenames([str(unit)], output_dir=self.build_temp))
+        changed_at = max(Path(each).stat().st_mtime for each in (unit, *sources, *ext.depends))
+        if not output.exists() or output.stat().st_mtime < changed_at:
+            print(f"Compiling the native core: {name} ({position})\n", end="", flush=True)
+            command = list(self.compiler.compiler_so_cxx)
+            command += [f"-D{macro}={value}" for macro, value in ext.define_macros]
+            command += [f"-I{folder}" for folder in (*ext.include_dirs, *self.compiler.include_dirs)]
+            command += ["-c", str(unit), *ext.extra_compile_args, *choose_extra_flags(name)]
+            compile_object(command, output)
+        return str(output)
 
 
 if sys.platform == "linux":
