@@ -77,8 +77,16 @@ def build_sglang_server(
         arguments.append(f"--context-length={config.context}")
     if role is Role.DECODE and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":
         arguments.append("--disaggregation-decode-retraction-backup=cpu_tensor")  # The default needs CUDA.
-    variables = (("SGLANG_HOST_IP", HOST), *environment.items())
+    variables = (("SGLANG_HOST_IP", HOST), ("no_proxy", _extend_no_proxy()), *environment.items())
     return ProcessSpec(f"{node}-sglang", (*arguments, *flags), "kvferry.cli.sglang_server", variables)
+
+
+def _extend_no_proxy() -> str:
+    """Exempt the servers' host from the user's HTTP proxy. SGLang would send its warm-up there, and exit when that fails."""
+    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    if hosts == "*":  # It is a wildcard only on its own.
+        return hosts
+    return f"{hosts},{HOST}" if hosts else HOST
 
 
 def _estimate_token_bytes(model_dir: Path, dtype: str) -> int:
