@@ -51,6 +51,13 @@ __all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
 M = TypeVar("M", bound=Message)
 
 _ROUTER_HINT = "Check the scheme, host and port of --router, and with HTTPS also --http-ca-file."
+_PROXY_ERRORS = {
+    403: "a proxy in front of it denies access",
+    429: "a proxy limits the rate of calls",
+    502: "a proxy cannot reach the router",
+    503: "a proxy is overloaded or has no ready router",
+    504: "a proxy timed out waiting for the router",
+}
 _HTTP_SECONDS = 60.0
 _SECONDS_BY_METHOD = {"GetSession": 5.0, "AuditPrompt": 600.0}
 _POLL_SECONDS = 0.1
@@ -152,9 +159,12 @@ class RouterApi:
             if status == 401:
                 hint = "Put its login and password for this host into ~/.netrc with mode 600, or into the file that NETRC names."
                 raise UnauthenticatedError(f"a proxy at {self._url} refused the call", hint=hint) from None
-            why = "the server is not a compatible kvferry router"
+            why = f"HTTP status {status}: {_PROXY_ERRORS.get(status, 'the server is not a compatible kvferry router')}"
         if status in (401, 403):
             raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Check --admin-key-file.")
+        if status == 405:  # A redirect turns a POST into a GET.
+            hint = "If a proxy redirects this URL, such as to HTTPS, set --router to the new one."
+            raise ProtocolError(f"{self._url}{path} failed", why=why, hint=hint)
         raise ProtocolError(f"{self._url}{path} failed", why=why)
 
 

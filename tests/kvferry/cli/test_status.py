@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from kvferry.cli import main
+from kvferry.cli import admin_client, main
 from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.fleet_status.snapshot import Health, Snapshot
 from kvferry.cli.fleet_status.tables import print_snapshot
@@ -62,6 +62,17 @@ async def test_status_says_what_an_empty_fleet_lacks(capsys):
     async with serving([], wait_ready=False) as router:
         assert await run_status(router) == 1
     assert "Requests cannot be served: no compatible prefill/decode pair is registered." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("status", "cause"), [(502, "cannot reach the router"), (403, "denies access"), (405, "redirects"), (404, "not a compatible")]
+)
+def test_status_explains_the_error_page_of_a_proxy(status, cause, monkeypatch, capsys):
+    monkeypatch.setattr(admin_client, "get", lambda *_: (status, b"<html></html>"))
+    assert main(["status", "--router=http://router.example"]) != 0
+    message = capsys.readouterr().err
+    assert f"HTTP status {status}" in message
+    assert cause in message
 
 
 def test_status_names_an_instance_that_is_still_loading(capsys):
