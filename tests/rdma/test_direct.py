@@ -16,7 +16,6 @@ import pytest
 from kvferry import BlocksHeldError
 from kvferry.errors import KvferryError
 from kvferry.types import Path
-from tests.rdma.hosts import resources
 from tests.support.daemons import Daemon
 from tests.workers.handoff.direct.rdma_ranks import NUM_LAYERS, POOL_BYTES, SECONDS, SOURCE, TARGET, Rank, start, wait_until
 
@@ -58,8 +57,9 @@ def hand_off(senders, receivers):
     assert np.array_equal(np.concatenate([each.read() for each in receivers], axis=4), expected)
 
 
-def count_resources(hosts):
-    return [sum(device[kind] for host in hosts for device in resources(host)) for kind in ("qp", "mr")]
+def list_ids(host, kind, field):
+    shown = subprocess.check_output([*host.command, "rdma", "-j", "resource", "show", kind])
+    return {each[field] for each in json.loads(shown) if field in each}
 
 
 @pytest.mark.parametrize(("tp_size", "is_split"), [(1, False), (2, True)], ids=["split and block-major", "TP 2 and 1"])
@@ -87,11 +87,14 @@ def test_unregistering_a_gpu_cache_synchronously_frees_its_queue_pairs_and_memor
     sender = Rank(stack, sidecars[0])
     receiver = Rank(stack, sidecars[1])
     hand_off([sender], [receiver])
-    num_pairs, num_regions = count_resources(hosts[1:])
+    pairs = list_ids(hosts[1], "qp", "lqpn")
+    regions = list_ids(hosts[1], "mr", "mrn")
     receiver.cache._session._direct.exports[0].close().result(SECONDS)
     num_rails = 2
     num_allocations = 2 * NUM_LAYERS + 1
-    assert count_resources(hosts[1:]) == [num_pairs - num_rails, num_regions - num_rails - num_allocations]
+    # Totals would also count what the sidecar has created since.
+    assert len(pairs - list_ids(hosts[1], "qp", "lqpn")) == num_rails
+    assert len(regions - list_ids(hosts[1], "mr", "mrn")) == num_rails + num_allocations
 
 
 class Cable:
