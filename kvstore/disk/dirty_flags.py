@@ -1,8 +1,8 @@
 """Records that a format's files have unsynced writes, so that a power failure is known afterwards.
 
 A power failure can leave a slot with the record of one block and the bytes of another. Reads detect that by the checksum, but an
-erase goes by the records, and would keep such a *torn* slot whoever its bytes belong to. Reading every slot takes minutes, so an
-erase does that only if the files were still open when the host last went down. A killed process tears nothing.
+erase reads only the records, and would keep such a *torn* slot even if it holds erased bytes. Reading every slot takes minutes,
+so an erase does that only if the files were still open when the host last went down. A killed process tears nothing.
 
 A flag is an empty file whose name has the kernel's boot ID. Everything here blocks on the disk, and raises OSError.
 """
