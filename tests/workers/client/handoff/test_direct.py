@@ -422,6 +422,14 @@ def test_fork_does_not_disturb_nixl_and_exit_does_not_wait_for_a_stalled_read(ri
 
 @pytest.mark.parametrize("old_side", [None, "theirs", pytest.param("ours", marks=pytest.mark.extended)])
 def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(hosts, old_side, tmp_path, monkeypatch):
+    timed = []
+    add = speeds._Ranking.add
+
+    def record(ranking, path, rate):  # The ranking itself drops samples if a path happens to take the lead.
+        timed.append(path)
+        return add(ranking, path, rate)
+
+    monkeypatch.setattr(speeds._Ranking, "add", record)
     monkeypatch.setattr(speeds, "_SIZE_CLASSES", (1,))
     with ExitStack() as stack:
         if old_side:
@@ -431,11 +439,11 @@ def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(host
         rig = Rig(hosts, stack)
         address = rig.add_source(device_path="auto")
         cache, target = rig.add_receiver("auto")
+        taken = []
         for _ in range(8):
             target[:] = 0
-            rig.hand_off(address, cache)
+            paths = list_paths(rig.hand_off(address, cache))
+            taken.append(DevicePath.NIXL if Path.NIXL in paths else DevicePath.STAGED)
             assert np.array_equal(target, SOURCE)
-        [by_size] = cache._session.engine.receiver._speeds._rankings.values()
-        counts = [len(by_size[1]._samples[path].rates) for path in (DevicePath.NIXL, DevicePath.STAGED)]
-        assert min(counts) >= 2
-        assert sum(counts) == 8
+    assert taken[:4] == [DevicePath.NIXL, DevicePath.NIXL, DevicePath.STAGED, DevicePath.STAGED]
+    assert timed == taken
