@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 
 from kvferry.clock import SystemClock
 from kvferry.common.text_files import parse_secret, read_file
-from kvferry.config.admin import AdminClientOptions
+from kvferry.config.admin import AdminClientOptions, split_link
 from kvferry.errors import (
     ConfigError,
     InvalidRequestError,
@@ -100,12 +100,12 @@ class RouterApi:
     """The HTTP API of the router at ``url``. Raises ConfigError if the key or the CA file is unusable."""
 
     def __init__(self, url: str, options: AdminClientOptions) -> None:
-        self._url = url.removesuffix("/admin")
+        self._url, link_key = split_link(url)
         try:
-            key = parse_secret(read_file(options.admin_key_file)) if options.admin_key_file else options.admin_key
-            self._headers = _build_credentials(url, key and check_key(key))
+            key = link_key or _read_key(options)
+            self._headers = _build_credentials(self._url, key and check_key(key))
         except ValueError as error:
-            source = f" in {options.admin_key_file}" if options.admin_key_file else ""
+            source = f" in {options.admin_key_file}" if options.admin_key_file and not link_key else ""
             raise ConfigError(f"cannot use the admin key{source}", why=str(error)) from None
         try:
             self._tls = ssl.create_default_context(cafile=options.http_ca_file) if options.http_ca_file else None
@@ -166,6 +166,10 @@ class RouterApi:
             hint = "If a proxy redirects this URL, such as to HTTPS, set --router to the new one."
             raise ProtocolError(f"{self._url}{path} failed", why=why, hint=hint)
         raise ProtocolError(f"{self._url}{path} failed", why=why)
+
+
+def _read_key(options: AdminClientOptions) -> str:
+    return parse_secret(read_file(options.admin_key_file)) if options.admin_key_file else options.admin_key
 
 
 def _build_credentials(url: str, key: str) -> dict[str, str]:

@@ -39,7 +39,7 @@ async def _drain_all(config: DrainConfig) -> list[pb.Operation]:
     if unknown := [node for node in named if node not in known]:
         raise ConfigError(
             f"there is no node {', '.join(map(redact, unknown))}",
-            why=f"the router at {config.router} knows {', '.join(sorted(known)) or 'no nodes'}",
+            why=f"the router at {redact(config.router)} knows {', '.join(sorted(known)) or 'no nodes'}",
             hint="Check the name and --router, or give the HOST:PORT of the node's control API.",
         )
     async with connect_directly(router, known | addresses) as direct:

@@ -4,9 +4,31 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
 
 from kvferry.common.options import option
+from kvferry.common.values import parse_url
 from kvferry.config.mtls import MtlsOptions
+
+
+def router_option(help_text: str, **settings: Any) -> Any:
+    """Declare ``--router``, which also takes a link to the router's dashboard."""
+    return option("http://127.0.0.1:8000", help_text, _parse_link, metavar="URL", **settings)
+
+
+def split_link(link: str) -> tuple[str, str]:
+    """Return the router's base URL in a value of ``--router``, and the key in it or an empty string."""
+    url, _, key = link.partition("#key=")
+    return url.removesuffix("/admin"), unquote(key)
+
+
+def _parse_link(text: str) -> str:
+    url, _, fragment = text.strip().partition("#")
+    if fragment.startswith("key="):
+        return f"{parse_url(url)}#{fragment}"
+    is_view = fragment.startswith("/")
+    return parse_url(url if is_view else text)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 
 from kvferry.common import values
 from kvferry.common.options import option
-from kvferry.config.admin import AdminClientOptions
+from kvferry.config.admin import AdminClientOptions, router_option
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class LinksConfig(AdminClientOptions):
     """Show the bandwidth and latency between sidecars on each rail, and link incidents. Exits with 1 if a link is faulty."""
 
-    router: str = option("http://127.0.0.1:8000", "Router whose sidecars and measurements to show.", values.parse_url)
+    router: str = router_option("Router whose sidecars and measurements to show.")
     daemon: tuple[str, ...] = option(
         (),
         "Control addresses of the sidecars to probe, instead of those that the router lists.",

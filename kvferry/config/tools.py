@@ -8,7 +8,7 @@ from dataclasses import MISSING, dataclass
 from kvferry.common import values
 from kvferry.common.options import option, some_of
 from kvferry.common.values import parse_size
-from kvferry.config.admin import AdminClientOptions
+from kvferry.config.admin import AdminClientOptions, router_option
 from kvferry.config.choices import PathPolicy
 from kvferry.config.common import (
     parse_object_url,
@@ -147,7 +147,7 @@ class DrainConfig(AdminClientOptions):
         values.list_of(_parse_node),
         operand="NODE",
     )
-    router: str = option("http://127.0.0.1:8000", "Router that resolves node names.", values.parse_url)
+    router: str = router_option("Router that resolves node names.")
     timeout: float = option(
         60.0,
         "Time after which a node exits even if requests are still in flight. 0 exits immediately.",

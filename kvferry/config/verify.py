@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from kvferry.common import values
 from kvferry.common.options import option, some_of
-from kvferry.config.admin import AdminClientOptions
+from kvferry.config.admin import AdminClientOptions, router_option
 
 
 class Check(Enum):
@@ -30,7 +29,7 @@ class Check(Enum):
 class VerifyConfig(AdminClientOptions):
     """Compare the KV on every route of a running fleet with its source and a recomputation. Needs the admin key."""
 
-    router: str = option("http://127.0.0.1:8000", "Router whose instances to check.", values.parse_url)
+    router: str = router_option("Router whose instances to check.")
     report: Path | None = option(
         None,
         "Write the results, versions and settings to this file: JSON if it ends in .json, and otherwise an HTML page. "

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass
 
 from kvferry.common.options import option
-from kvferry.common.values import list_of, parse_exact_name, parse_name, parse_target, parse_url
-from kvferry.config.admin import AdminClientOptions
+from kvferry.common.values import list_of, parse_exact_name, parse_name, parse_target
+from kvferry.config.admin import AdminClientOptions, router_option
 
 __all__ = [
     "EvictConfig",
@@ -46,7 +46,7 @@ def _parse_prompt(text: str) -> str:
 class NodesConfig(AdminClientOptions):
     """Node selection and output format, shared by all subcommands."""
 
-    router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)
+    router: str = router_option("Router that lists the nodes and tokenizes text.", group=_NODES)
     daemon: tuple[str, ...] = option(
         (),
         "Control addresses of the sidecars to query, instead of those that the router lists. Append #store0 for only that pool.",

@@ -11,7 +11,7 @@ from kvferry.cli.fleet_status.snapshot import Health, Snapshot
 from kvferry.cli.fleet_status.tables import print_snapshot
 from kvferry.proto import admin_pb2 as pb
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.vllm import REQUEST, vllm_cluster
+from tests.fakes.vllm import REQUEST, free_port, vllm_cluster
 
 
 async def run_status(router, *flags):
@@ -45,6 +45,27 @@ async def test_status_needs_only_a_viewer_key(tmp_path, monkeypatch, capsys):
         assert "key" in capsys.readouterr().err
         monkeypatch.setenv("KVFERRY_ADMIN_KEY", "secret-viewer")
         assert await run_status(router) == 0
+
+
+async def test_status_takes_the_links_of_the_dashboard(tmp_path, monkeypatch):
+    keys = tmp_path / "keys.toml"
+    keys.write_text('keys = [{ name = "viewer", role = "viewer", key = "secret+viewer/=" }]')
+    async with vllm_cluster([{}], [{}], api_keys_file=keys) as router:
+        flag = f"--router={router.http.base_url}/admin"
+        monkeypatch.setenv("KVFERRY_ADMIN_KEY", "of-another-fleet")
+        assert await run_status(router, f"{flag}#key=secret+viewer%2F=") == 0
+        assert await run_status(router, f"{flag}/#/requests?model=m") != 0
+        monkeypatch.setenv("KVFERRY_ADMIN_KEY", "secret+viewer/=")
+        assert await run_status(router, f"{flag}/#/requests?model=m") == 0
+
+
+@pytest.mark.parametrize("command", [["status"], ["verify"], ["links"], ["blocks"], ["drain", "a"]])
+@pytest.mark.parametrize("start", ["--router=http://", "--router=htp://", "--router="])
+def test_errors_do_not_quote_the_key_in_a_link(command, start, capsys):
+    assert main([*command, f"{start}127.0.0.1:{free_port()}/admin#key=secret-0123456789"]) != 0
+    printed = "".join(capsys.readouterr())
+    assert "127.0.0.1" in printed
+    assert "secret" not in printed
 
 
 async def test_status_names_the_missing_role_of_a_fleet_whose_instances_are_ready(capsys):

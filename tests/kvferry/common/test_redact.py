@@ -18,6 +18,8 @@ from kvferry.common.redact import redact
         ("redis://user:secret", "redis://user:***"),
         ("user:secret@host:8000", "***@host:8000"),
         ("host:8000/v1?key=secret", "host:8000/v1?***"),
+        ("host:8000/admin#key=a@b?c'd", "host:8000/admin#key=***"),
+        ("bad URL 'http://host/admin#key=secret': retry", "bad URL 'http://host/admin#key=***': retry"),
         ("bad URL 'az://box/kv?sig=secret': try https://token@host.", "bad URL 'az://box/kv?***': try https://***@host."),
         ("cannot reach redis://:two words@host now", "cannot reach redis://***@host now"),
     ],
