@@ -197,6 +197,11 @@ class Incidents:
             return [link for link in matrix.unsettled if link.sender.path == culprit.path], matrix.num_links[culprit.path]
         return links, len(links)
 
+    def _list_opposite(self, culprit: Culprit) -> list[LinkSeries]:
+        """Return the unsettled links that use a culprit's ports in the other direction."""
+        links, _ = self._list_links(culprit._replace(sender=culprit.receiver, receiver=culprit.sender))
+        return [link for link in links if link.is_unsettled]
+
     def _gather_evidence(self, incident: Incident) -> None:
         links, num_links = self._list_links(incident.culprit)
         slow = [link for link in links if link.is_unsettled]
@@ -210,7 +215,9 @@ class Incidents:
         if diagnosis and diagnosis.cause:
             incident.cause = diagnosis.cause.value
         else:
-            incident.cause = "unreachable" if all(link.is_dead for link in slow) else "unknown"
+            # A slow port's queue can soon outlast the NIC's retries, so the direction that is probed last sees only failures.
+            is_dead = all(link.is_dead for link in (*slow, *self._list_opposite(incident.culprit)))
+            incident.cause = "unreachable" if is_dead else "unknown"
         if incident.culprit.sender and incident.culprit.receiver:
             adjacent = self._matrix.list_adjacent(slow[0])
             extent = f"{sum(each.state == 'healthy' for each in adjacent)} of {len(adjacent)} other links of its ends are healthy"

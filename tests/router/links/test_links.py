@@ -168,6 +168,17 @@ def test_port_counters_identify_the_cause_of_a_link_fault(cause, fields):
     assert 0 < incident.factor < 0.5
 
 
+@pytest.mark.parametrize(("slow", "failing"), list(permutations([("a", None, None), (None, "a", None)])))
+def test_port_is_not_called_dead_while_its_other_direction_moves_data(slow, failing):
+    timeout = {"bytes_per_second": 0.0, "error": "timed out"}
+    fabric = plant({slow: 0.1, failing: timeout})
+    incidents = fabric.tracker.incidents.open
+    assert [each.cause for each in incidents.values()] == ["unknown", "unknown"]
+    fabric.effects[slow] = timeout
+    fabric.run(30)
+    assert [each.cause for each in incidents.values()] == ["unreachable", "unreachable"]
+
+
 def test_link_that_times_out_counts_as_dead_despite_an_old_slow_probe():
     link = LinkSeries(End("a", "rdma", ""), End("b", "rdma", ""), Probe("b", "rdma"))
     for at, rate in enumerate([RATE] * 3 + [RATE / 10] + [RATE] * 2):
