@@ -1,4 +1,4 @@
-"""Decides whether what clients get needs attention: failed requests, absent models and lasting queues. Pure."""
+"""Decides whether what clients get needs attention: failed or abandoned requests, absent models and lasting queues. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvferry.common.values import format_count
 from kvferry.proto import admin_pb2 as pb
-from kvferry.router.admin.series import ErrorCause, Outcomes
+from kvferry.router.admin.series import MIN_ABANDONED_SECONDS, ErrorCause, Outcomes
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account
 
 RECENT_SECONDS = 60
@@ -16,6 +16,7 @@ RECENT_SECONDS = 60
 _MIN_FAILURES = 3
 _WARNING_RATIO = 0.05
 _ERROR_RATIO = 0.5
+_ABANDONED_RATIO = 0.2
 _LASTING_SECONDS = 30.0
 _TENANT_PHRASES = {NO_TENANT: "without a tenant", OTHER_TENANTS: "of unlisted tenants"}
 
@@ -34,17 +35,18 @@ class Queue(NamedTuple):
 
 
 def list_failure_warnings(models: Mapping[str, Outcomes], accounts: Mapping[Account, Outcomes]) -> Iterator[pb.ClusterWarning]:
-    """Warn of each model whose recent requests fail, and of each failing tenant whom the model's total would hide."""
-    failing = set()
-    for model, outcomes in sorted(models.items()):
-        if warning := _judge(model, "requests", outcomes):
-            failing.add(model)
-            yield warning
-    for (model, tenant), outcomes in sorted(accounts.items()):
-        whose = _TENANT_PHRASES.get(tenant, f"of tenant {tenant}")
-        if model not in failing and (warning := _judge(model, f"requests {whose}", outcomes)):
-            warning.severity = "warning"
-            yield warning
+    """Warn of each model whose recent requests fail or are abandoned, and of each such tenant whom the model's total hides."""
+    for judge in (_judge_failures, _judge_abandoned):
+        failing = set()
+        for model, outcomes in sorted(models.items()):
+            if warning := judge(model, "requests", outcomes):
+                failing.add(model)
+                yield warning
+        for (model, tenant), outcomes in sorted(accounts.items()):
+            whose = _TENANT_PHRASES.get(tenant, f"of tenant {tenant}")
+            if model not in failing and (warning := judge(model, f"requests {whose}", outcomes)):
+                warning.severity = "warning"
+                yield warning
 
 
 def list_queue_warnings(queues: Mapping[str, Queue], busier_roles: Mapping[str, str]) -> Iterator[pb.ClusterWarning]:
@@ -65,7 +67,7 @@ def describe_absence(model: str) -> pb.ClusterWarning:
     return pb.ClusterWarning(severity="error", message=message, model=model, affects_clients=True)
 
 
-def _judge(model: str, subject: str, outcomes: Outcomes) -> pb.ClusterWarning | None:
+def _judge_failures(model: str, subject: str, outcomes: Outcomes) -> pb.ClusterWarning | None:
     failures = Counter[ErrorCause]({cause: count for cause, count in outcomes.errors.items() if cause.is_fleet_fault})
     ratio = failures.total() / max(outcomes.num_requests, 1)
     if failures.total() < _MIN_FAILURES or ratio < _WARNING_RATIO:
@@ -77,6 +79,19 @@ def _judge(model: str, subject: str, outcomes: Outcomes) -> pb.ClusterWarning | 
     )
     severity = "error" if ratio >= _ERROR_RATIO else "warning"
     return pb.ClusterWarning(severity=severity, message=message, model=model, affects_clients=True)
+
+
+def _judge_abandoned(model: str, subject: str, outcomes: Outcomes) -> pb.ClusterWarning | None:
+    """Warn if clients seem to time out. That is never an error, because they may also leave on purpose."""
+    ratio = outcomes.num_abandoned / max(outcomes.num_requests, 1)
+    if outcomes.num_abandoned < _MIN_FAILURES or ratio < _ABANDONED_RATIO:
+        return None
+    message = (
+        f"{ratio:.0%} of the recent {subject} for {_name(model)} were abandoned: {outcomes.num_abandoned:,} of "
+        f"{outcomes.num_requests:,} were cancelled after at least {MIN_ABANDONED_SECONDS:g} s without output. "
+        "Check the load, and the timeouts of clients and proxies."
+    )
+    return pb.ClusterWarning(severity="warning", message=message, model=model, affects_clients=True)
 
 
 def _name(model: str) -> str:

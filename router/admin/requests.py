@@ -67,6 +67,7 @@ class FinishedRequest(msgspec.Struct):
     ttft_stages: Mapping[TtftStage, float] = {}
     account: Account = Account()
     failure: Failure | None = None
+    has_sent_output: bool = False  # A stream had reached the client, with more than its headers and keep-alives.
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
@@ -88,8 +89,10 @@ class FinishedRequest(msgspec.Struct):
             reason,
             account=exchange.account,
             failure=exchange.failure,
+            has_sent_output=exchange.response.prepared,
         )
         if run := exchange.run:
+            summary.has_sent_output &= run.progress.first_token_at is not None
             summary.pair = run.position.pair
             summary.report = run.stats.report
             summary.timeline = run.timeline

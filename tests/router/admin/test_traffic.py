@@ -9,6 +9,7 @@ from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import TimeSeries
 from kvferry.router.api.failures import Failure
 from kvferry.router.api.labels import Account
+from tests.fakes.cluster import eventually
 from tests.fakes.streams import CHAT, TOOLS, encode, frame, serve_streams
 from tests.fakes.vllm import INVALID
 from tests.router.admin.traffic_rig import ACME, KEY, call, occupied, two_models
@@ -122,6 +123,70 @@ async def test_lasting_queue_needs_attention_before_any_request_has_finished(mon
                 assert any(each["numQueued"] for each in series["samples"]) == bool(count)
             assert {"label": ACME, "tenant": "acme"} in series["tenantChoices"]
         assert traffic.list_warnings() == []
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_clients_that_leave_without_output_need_attention(stream, monkeypatch):
+    monkeypatch.setattr("kvferry.router.admin.series.MIN_ABANDONED_SECONDS", 0)
+    async with two_models(max_requests=1, max_queue=8) as router:
+        await router.ask(model="n")
+        router.prefill[0].hold = asyncio.Event()
+        waiting = router.cluster.router.cluster.gate.controller.waiting
+        clients = asyncio.gather(*(router.ask(stream=stream) for _ in range(3)))
+        await eventually(lambda: router.prefill[0].asked and len(waiting) == 2, "one request runs and two wait")
+        clients.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await clients
+        await eventually(router.cluster.router.admin.traffic.list_warnings, "the clients have left")
+        [warning] = await list_felt(router)
+        router.prefill[0].hold.set()
+    assert warning["severity"] == "warning"
+    assert warning["message"].startswith("100% of the recent requests for model m were abandoned: 3 of 3")
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+async def test_client_that_leaves_after_some_tokens_has_not_abandoned_its_request(kind, monkeypatch):
+    async def stall_midway(events):
+        yield frame(b"".join(map(encode, events[:4])))
+        await has_left.wait()
+
+    monkeypatch.setattr("kvferry.router.admin.series.MIN_ABANDONED_SECONDS", 0)
+    monkeypatch.setattr("kvferry.router.admin.client_health._MIN_FAILURES", 1)
+    has_left = asyncio.Event()
+    async with serve_streams(kind) as (cluster, engine):
+
+        async def list_outcomes():
+            return [each["outcome"] for each in (await call(cluster, "ListRequests"))["requests"]]
+
+        engine.scripts = [stall_midway]
+        async with cluster.http.stream("POST", "/v1/chat/completions", json=CHAT | {"tools": TOOLS, "stream": True}) as response:
+            await anext(response.aiter_raw())
+        await eventually(list_outcomes, "the request has ended")
+        has_left.set()
+        assert await list_outcomes() == ["cancelled"]
+        assert "abandoned" not in str(await list_felt(cluster))
+
+
+@pytest.mark.parametrize(
+    ("account", "count", "seconds", "has_output", "expected"),
+    [
+        (Account("m"), 25, 30, False, ["20% of the recent requests for model m"]),
+        (Account("m", ACME), 3, 30, False, [f"100% of the recent requests of tenant {ACME} for model m"]),
+        (Account("m"), 24, 30, False, []),
+        (Account("n"), 2, 30, False, []),
+        (Account("m"), 100, 0.5, False, []),
+        (Account("m"), 100, 30, True, []),
+    ],
+)
+def test_which_cancellations_need_attention_beside_a_hundred_successes(account, count, seconds, has_output, expected):
+    series = TimeSeries(started=0)
+    left = FinishedRequest("r", 1000 - seconds, 0, seconds, "", "", "", "cancelled", account=account, has_sent_output=has_output)
+    for _ in range(count):
+        series.add(left)
+    for _ in range(100):
+        series.add(FinishedRequest("r", 970, 0, 30, "", "", "", "ok", account=Account("m")))
+    warnings = list_failure_warnings(*series.count_outcomes(1000 - RECENT_SECONDS))
+    assert [each.message.partition(" were abandoned")[0] for each in warnings] == expected
 
 
 async def test_model_without_instances_needs_attention():
