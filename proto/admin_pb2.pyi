@@ -113,12 +113,15 @@ class GetClusterResponse(_message.Message):
     LINKS_FIELD_NUMBER: _builtins.int
     REFRESH_SECONDS_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
+    SERVING_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     num_requests_running: _builtins.int
     refresh_seconds: _builtins.float
     """How long the router caches what sidecars report. It grows with the cluster. Actions clear the cache."""
     whole: _builtins.bool
     """As `whole` in /ready, but also true for a router that only observes KV stores."""
+    serving: _builtins.bool
+    """Some request can be served. Unlike `ready`, it does not wait for the other instances when the router starts."""
     @_builtins.property
     def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -139,10 +142,11 @@ class GetClusterResponse(_message.Message):
         links: _abc.Iterable[Global___Link] | None = ...,
         refresh_seconds: _builtins.float = ...,
         whole: _builtins.bool = ...,
+        serving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "warnings", b"warnings", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "serving", b"serving", "warnings", b"warnings", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,7 +98,7 @@ def describe_cluster(
     problems += [("warning", "", text) for text in cluster.shared.faults.warnings]
     is_loading = any(each.name in loading.names and each.state != "ready" for each in instances)
     is_first_start = is_loading and not any(map(loading.was_paired, models))
-    is_down = not (registry.is_ready() or registry.is_directory_only() or is_first_start)
+    is_down = not (registry.can_serve() or registry.is_directory_only() or is_first_start)
     outages = set()
     for model, coverage in models.items():
         if (gap := coverage.why) and (is_down or not loading.is_awaited(model)):
@@ -115,6 +115,7 @@ def describe_cluster(
     problems.sort(key=lambda each: each[0] != "error")
     return pb.GetClusterResponse(
         ready=registry.is_ready(),
+        serving=registry.can_serve(),
         whole=is_whole(registry),
         models=sorted({each.model for each in instances if each.state != "gone"} - {""}),
         warnings=[

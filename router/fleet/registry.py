@@ -316,7 +316,10 @@ class Registry:
 
     def is_ready(self) -> bool:
         """Return whether start-up is over and some request can be served."""
-        return self._has_started and any(
+        return self._has_started and self.can_serve()
+
+    def can_serve(self) -> bool:
+        return any(
             side == _DECODE and (engine != SGLANG or any(self.find_ready(model, engine)))  # SGLang always needs a pair.
             for engine, model, side in self._table.ready.groups
         )

@@ -26,7 +26,8 @@ class Snapshot:
     def health(self) -> Health:
         """What clients get, by the rule of the dashboard's ``assessHealth``."""
         cluster = self.cluster
-        if not (cluster.ready or cluster.whole):  # A router that only observes KV stores is whole without being ready.
+        # Earlier routers do not report `serving`. A router that only observes KV stores is whole without serving.
+        if not (cluster.serving or cluster.ready or cluster.whole):
             return Health.NOT_SERVING
         felt = [warning for warning in cluster.warnings if warning.affects_clients]
         if any(warning.severity == "error" for warning in felt):

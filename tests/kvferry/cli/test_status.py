@@ -108,6 +108,7 @@ def test_status_names_an_instance_that_is_still_loading(capsys):
         ({}, "ready", Health.NOT_SERVING),
         ({"whole": True}, "ready", Health.HEALTHY),
         ({"ready": True}, "ready", Health.DEGRADED),
+        ({"serving": True}, "no_engine", Health.DEGRADED),
         ({"whole": True}, "gone", Health.DEGRADED),
         ({"whole": True, "warnings": [{"severity": "error"}]}, "ready", Health.HEALTHY),
         ({"whole": True, "warnings": [{"severity": "warning", "affects_clients": True}]}, "ready", Health.DEGRADED),

@@ -223,6 +223,19 @@ async def test_unknown_name_is_retryable_while_engines_load_that_a_new_router_ha
     await wait_for_status(router, "never", 404)
 
 
+async def test_new_router_reports_no_outage_while_it_serves_one_model_and_another_loads(pods):
+    await pods.start("a")
+    await pods.directory.announce(pods.describe_sidecar("b-decode"), 600)
+    router = await pods.start_router()
+    loading = router.router.cluster.loading
+    await eventually(lambda: loading.was_paired("a"), "the first model has a pair", 60)
+    assert (await ask(router, "a")).status_code == 200
+    cluster = (await router.http.post("/admin/api/GetCluster", json={})).json()
+    assert cluster["serving"]
+    assert not cluster["ready"]
+    assert "cannot be served" not in str(cluster["warnings"])
+
+
 async def test_unknown_name_is_retryable_while_a_configured_instance_has_never_responded():
     async with listening(FakeVllm({})) as url:
         urls = (url, f"http://127.0.0.1:{free_port()}")

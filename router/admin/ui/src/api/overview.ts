@@ -5,7 +5,7 @@ import type { BlockCounts, GetClusterResponse, Instance, Link } from "./schema";
 
 /** Sums up what clients get. A router that only observes KV stores is whole without being ready. */
 export function assessHealth(cluster: GetClusterResponse | undefined, instances: Instance[]): { label: string; tone: Tone } {
-  if (!cluster?.ready && !cluster?.whole) return { label: "Not serving", tone: "bad" };
+  if (!cluster?.serving && !cluster?.ready && !cluster?.whole) return { label: "Not serving", tone: "bad" };
   const felt = cluster.warnings.filter(({ affectsClients }) => affectsClients);
   if (felt.some(({ severity }) => severity === "error")) return { label: "Failing", tone: "bad" };
   const isWhole = cluster.whole && instances.every(({ state }) => state === "ready");
