@@ -46,7 +46,8 @@ HEADERS := $(VENV)/.headers
 PROTO_VENV := .venv-proto
 PROTO_READY := $(PROTO_VENV)/.ready
 VLLM_VENV := .venv-vllm-$(VLLM)
-PYTEST := $(BIN)/python -m pytest -q --require-passed $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
+# In each new process, NumPy's OpenBLAS would start a thread per core that spins for a while.
+PYTEST := env OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest -q --require-passed $(if $(SEED),--randomly-seed=$(SEED) --hypothesis-seed=$(SEED))
 PARALLEL := --numprocesses=$(JOBS) --dist=loadgroup
 USES_VLLM := $(filter vllm vLLM VLLM,$(ENGINE))
 

@@ -185,8 +185,10 @@ def impostor() -> Iterator[Callable[[bytes], str]]:
     ],
 )
 def test_two_host_check_fails_if_the_peer_is_not_running_kvferry_doctor(
-    says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path
+    says: bytes, why: str, impostor: Callable[[bytes], str], machine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if not says:  # The command connects again, and then waits for a response that never arrives.
+        monkeypatch.setattr("kvferry.cli.checks.peer_protocol._RESPONSE_SECONDS", 0.1)
     add(machine, "mlx5_0")
     *_, last = pair.examine("", impostor(says), SECONDS, False)
     assert (last.what, last.prevents_serving) == ("other host", True)
