@@ -50,7 +50,7 @@ __all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
 
 M = TypeVar("M", bound=Message)
 
-_ROUTER_HINT = "Check the scheme, host and port of --router, and with HTTPS also --http-ca-file."
+_ROUTER_HINT = "Check the scheme, host and port of --router, with HTTPS also --http-ca-file, and that the router responds."
 _PROXY_ERRORS = {
     403: "a proxy in front of it denies access",
     429: "a proxy limits the rate of calls",
@@ -112,6 +112,7 @@ class RouterApi:
         except OSError as error:
             raise ConfigError(f"cannot use --http-ca-file {options.http_ca_file}", why=str(error)) from None
         self.has_key = bool(key)
+        self._key_hint = "Check the key in --router." if link_key else "Check --admin-key-file."
 
     async def serves_admin_api(self) -> bool:
         """Return whether AdminService responds, which it does not in version 0.1. Raises UnauthenticatedError for a wrong key."""
@@ -161,7 +162,7 @@ class RouterApi:
                 raise UnauthenticatedError(f"a proxy at {self._url} refused the call", hint=hint) from None
             why = f"HTTP status {status}: {_PROXY_ERRORS.get(status, 'the server is not a compatible kvferry router')}"
         if status in (401, 403):
-            raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Check --admin-key-file.")
+            raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint=self._key_hint)
         if status == 405:  # A redirect turns a POST into a GET.
             hint = "If a proxy redirects this URL, such as to HTTPS, set --router to the new one."
             raise ProtocolError(f"{self._url}{path} failed", why=why, hint=hint)

@@ -10,8 +10,9 @@ _USER = r"[^\s:/?\[]*:(?!(?:\d*|PORT)(?:[/?#,\s'\"\]);:]|\.?$|\.\s))"
 # A URL inside other text ends at whitespace, unless that whitespace is part of a password.
 _EMBEDDED_URL = re.compile(rf"(?<=://)(?:(?=[^\s@]*\s){_USER}[^\n]{{0,256}}@)?\S+")
 _SINGLE_URL = re.compile(r"(\s*[\w+.-]+://|(?!unix:)(?=[\w.%-]*:\S.*@|[\w.:/-]+\?\w+=))(.*)", re.DOTALL)
-# The key in a link to the dashboard, up to the quote that closes the link.
-_LINK_KEY = re.compile(r"""(?<=#key=)(?:(?!['"][,.:;)\]]*(?:\s|$))\S)+""")
+# What precedes the key in a link to the dashboard, which may be escaped or mistyped. Only a fragment with a slash names a view.
+_BEFORE_KEY = r"(?:/admin[/\\#]*|#|%23)key(?:\\*=|%3D)|/admin[/\\]*#(?!/)"
+_LINK_KEY = re.compile(rf"""({_BEFORE_KEY})(?:(?!['"][,.:;)\]]*(?:\s|$))\S)+""", re.IGNORECASE)
 # A credential header as on the wire or in the repr of a dict or tuple, or the bare value of an Authorization header.
 _CREDENTIAL = re.compile(
     r"""((?:authorization|x-api-key|x-kvferry-key|x-amz-security-token)(?:[:=]|\\?['"][:,]) *(?:b?\\?['"])?"""
@@ -29,7 +30,7 @@ def redact(text: str) -> str:
     A library's exception may quote a fragment of a password outside any URL, which this function cannot recognize. After a
     library fails to parse a URL, leave its message out and raise ``from None``.
     """
-    text = _LINK_KEY.sub(_MASK, text)
+    text = _LINK_KEY.sub(rf"\1{_MASK}", text)
     if (single := _SINGLE_URL.fullmatch(text)) and not single[2].partition(" ")[0].rstrip(":,.").endswith(f"?{_MASK}"):
         text = single[1] + _mask(single[2])
     return _EMBEDDED_URL.sub(_mask_embedded, text)

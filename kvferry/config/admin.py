@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ from urllib.parse import unquote
 from kvferry.common.options import option
 from kvferry.common.values import parse_url
 from kvferry.config.mtls import MtlsOptions
+
+_KEY_MARKER = re.compile(r"(\\?#|%23|(?<=/admin)/?)key(\\?=|%3D)", re.IGNORECASE)  # The link may be escaped or mistyped.
 
 
 def router_option(help_text: str, **settings: Any) -> Any:
@@ -24,6 +27,7 @@ def split_link(link: str) -> tuple[str, str]:
 
 
 def _parse_link(text: str) -> str:
+    text = _KEY_MARKER.sub("#key=", text, count=1)
     url, _, fragment = text.strip().partition("#")
     if fragment.startswith("key="):
         return f"{parse_url(url)}#{fragment}"
