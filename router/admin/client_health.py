@@ -12,6 +12,7 @@ from kvferry.router.admin.series import MIN_ABANDONED_SECONDS, ErrorCause, Outco
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account
 
 RECENT_SECONDS = 60
+EARLIER_ROUTER = "A router runs an earlier release. Until it is upgraded, the status and the counts by model omit its requests."
 
 _MIN_FAILURES = 3
 _WARNING_RATIO = 0.05
@@ -88,7 +89,7 @@ def _judge_abandoned(model: str, subject: str, outcomes: Outcomes) -> pb.Cluster
         return None
     message = (
         f"{ratio:.0%} of the recent {subject} for {_name(model)} were abandoned: {outcomes.num_abandoned:,} of "
-        f"{outcomes.num_requests:,} were cancelled after at least {MIN_ABANDONED_SECONDS:g} s without output. "
+        f"{outcomes.num_requests:,} clients left after more than {MIN_ABANDONED_SECONDS:g} s without output. "
         "Check the load, and the timeouts of clients and proxies."
     )
     return pb.ClusterWarning(severity="warning", message=message, model=model, affects_clients=True)

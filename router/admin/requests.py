@@ -67,7 +67,7 @@ class FinishedRequest(msgspec.Struct):
     ttft_stages: Mapping[TtftStage, float] = {}
     account: Account = Account()
     failure: Failure | None = None
-    has_sent_output: bool = False  # A stream had reached the client, with more than its headers and keep-alives.
+    left_after_seconds: float = 0.0  # If the client has disconnected, how long it had then been waiting for output.
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
@@ -89,10 +89,9 @@ class FinishedRequest(msgspec.Struct):
             reason,
             account=exchange.account,
             failure=exchange.failure,
-            has_sent_output=exchange.response.prepared,
+            left_after_seconds=_measure_last_wait(exchange, now),
         )
         if run := exchange.run:
-            summary.has_sent_output &= run.progress.first_token_at is not None
             summary.pair = run.position.pair
             summary.report = run.stats.report
             summary.timeline = run.timeline
@@ -109,6 +108,14 @@ class FinishedRequest(msgspec.Struct):
             if run.progress.first_token_at is not None and run.stats.completion_tokens > 1:
                 summary.tpot = (run.progress.last_token_at - run.progress.first_token_at) / (run.stats.completion_tokens - 1)
         return summary
+
+
+def _measure_last_wait(exchange: Exchange, now: float) -> float:
+    if exchange.outcome != "cancelled" or exchange.is_aborted_by_id:
+        return 0.0
+    if not exchange.response.prepared:
+        return now - exchange.arrived
+    return now - exchange.run.progress.last_token_at if exchange.run else 0.0
 
 
 class _SharedRequest(msgspec.Struct, array_like=True):

@@ -20,7 +20,7 @@ from kvferry.router.shared.state import DAY, SharedState
 __all__ = ["TimeSeries"]
 
 # A client that leaves sooner has probably changed its mind, as code completion does with each keystroke.
-MIN_ABANDONED_SECONDS = 2.0
+MIN_ABANDONED_SECONDS = 1.0
 
 _BUCKET_SECONDS = 5
 _TENANT_BUCKET_SECONDS = 30  # There may be a hundred tenants in each bucket.
@@ -48,7 +48,7 @@ class ErrorCause(NamedTuple):
 
 
 class Outcomes(Struct):
-    """The part of a bucket that is quick to decode. A request is abandoned if its client waits and leaves without output."""
+    """The part of a bucket that is quick to decode. A request is abandoned if its client leaves after a wait for output."""
 
     num_requests: int = 0
     errors: dict[ErrorCause, int] = {}
@@ -133,7 +133,7 @@ class TimeSeries:
     def add(self, request: FinishedRequest) -> None:
         bucket = self._get_bucket(request.time + request.seconds, request.account)
         bucket.num_requests += 1
-        bucket.num_abandoned += _is_abandoned(request)
+        bucket.num_abandoned += request.left_after_seconds > MIN_ABANDONED_SECONDS
         totals = bucket.totals
         if failure := request.failure:
             add_totals(bucket.errors, {ErrorCause.of(request, failure): 1})
@@ -245,10 +245,6 @@ class TimeSeries:
             self._flush()
             self._added[index] = defaultdict(_Bucket)
         return self._added[index][account]
-
-
-def _is_abandoned(request: FinishedRequest) -> bool:
-    return request.outcome == "cancelled" and not request.has_sent_output and request.seconds >= MIN_ABANDONED_SECONDS
 
 
 def _describe_errors(outcomes: Outcomes) -> Iterator[pb.ErrorCount]:

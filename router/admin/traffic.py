@@ -7,7 +7,14 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from kvferry.proto import admin_pb2 as pb
-from kvferry.router.admin.client_health import RECENT_SECONDS, Queue, describe_absence, list_failure_warnings, list_queue_warnings
+from kvferry.router.admin.client_health import (
+    EARLIER_ROUTER,
+    RECENT_SECONDS,
+    Queue,
+    describe_absence,
+    list_failure_warnings,
+    list_queue_warnings,
+)
 from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import ErrorCause, TimeSeries
 from kvferry.router.admission.pressure import Pressure, measure_pressure
@@ -104,7 +111,10 @@ class Traffic:
         roles = {model: "prefill" if each.prefill > each.decode else "decode" for model, each in fixed.items()}
         models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
         absences = map(describe_absence, self._list_absent())
-        return [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
+        warnings = [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
+        if self._cluster.peers.has_earlier_release():
+            warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
+        return warnings
 
     def update_gauges(self) -> None:
         self.track()

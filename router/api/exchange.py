@@ -182,6 +182,7 @@ class Exchange:
         self.delivery = Delivery(request.transport, admission.cluster.clock.now, self.idle_seconds)
         self.num_body_bytes = 0
         self.outcome: str = Reason.CANCELLED.value
+        self.is_aborted_by_id = False
         self.log_fields: dict[str, object] = {"caller": self.principal.name} if self.principal.role else {}
         self._admission = admission
         self._endpoint = endpoint

@@ -66,6 +66,10 @@ class Peers:
         """Return the time of the latest erase that each other router has applied, or None if its release applies none."""
         return [status.latest_erase for status in self._read().values()]
 
+    def has_earlier_release(self) -> bool:
+        """Return whether another router runs release 0.5, which shares neither erases nor traffic by model."""
+        return None in self.list_latest_erases()
+
     def has_stopped(self, router_id: str) -> bool:
         """Return whether another router has stopped, because its report is overdue."""
         is_missing = router_id != self._shared.router_id and self._topic.get(router_id) is None

@@ -121,6 +121,7 @@ async def _relay_until_aborted(
     except TimeoutError:
         if not scope.expired():
             raise
+        exchange.is_aborted_by_id = True
         await _report_abort(request, exchange)
 
 

@@ -13,6 +13,8 @@ from kvferry.proto import admin_pb2 as pb
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import REQUEST, free_port, vllm_cluster
 
+KEY_MARKERS = ("#key=", r"\#key\=", "#key%3D", "%23key=", "#KEY=", "key=", "/key=")
+
 
 async def run_status(router, *flags):
     return await asyncio.to_thread(main, ["status", f"--router={router.http.base_url}", *flags])
@@ -33,6 +35,7 @@ async def test_status_shows_instances_traffic_and_errors(capsys):
     assert [REQUEST["model"], "3", "0", "0"] in rows
     assert any(row[:2] == ["1", "404"] for row in rows)
     assert "TTFT: median" in text
+    assert "earlier release" not in text
     assert fields["status"] == "healthy"
     assert len(fields["instances"]) == 3
 
@@ -53,7 +56,8 @@ async def test_status_takes_the_links_of_the_dashboard(tmp_path, monkeypatch):
     async with vllm_cluster([{}], [{}], api_keys_file=keys) as router:
         flag = f"--router={router.http.base_url}/admin"
         monkeypatch.setenv("KVFERRY_ADMIN_KEY", "of-another-fleet")
-        assert await run_status(router, f"{flag}#key=secret+viewer%2F=") == 0
+        for marker in KEY_MARKERS:
+            assert await run_status(router, f"{flag}{marker}secret+viewer%2F=") == 0
         assert await run_status(router, f"{flag}/#/requests?model=m") != 0
         monkeypatch.setenv("KVFERRY_ADMIN_KEY", "secret+viewer/=")
         assert await run_status(router, f"{flag}/#/requests?model=m") == 0
@@ -62,7 +66,8 @@ async def test_status_takes_the_links_of_the_dashboard(tmp_path, monkeypatch):
 @pytest.mark.parametrize("command", [["status"], ["verify"], ["links"], ["blocks"], ["drain", "a"]])
 @pytest.mark.parametrize("start", ["--router=http://", "--router=htp://", "--router="])
 def test_errors_do_not_quote_the_key_in_a_link(command, start, capsys):
-    assert main([*command, f"{start}127.0.0.1:{free_port()}/admin#key=secret-0123456789"]) != 0
+    for marker in (*KEY_MARKERS, "#", "#kye=", "?key="):
+        assert main([*command, f"{start}127.0.0.1:{free_port()}/admin{marker}secret-0123456789"]) != 0
     printed = "".join(capsys.readouterr())
     assert "127.0.0.1" in printed
     assert "secret" not in printed
@@ -94,6 +99,12 @@ def test_status_explains_the_error_page_of_a_proxy(status, cause, monkeypatch, c
     message = capsys.readouterr().err
     assert f"HTTP status {status}" in message
     assert cause in message
+
+
+def test_status_says_if_its_router_is_too_old_to_judge_traffic(monkeypatch, capsys):
+    monkeypatch.setattr(admin_client, "get", lambda *_: (200, b'{"ready": true, "whole": true}'))
+    assert main(["status", "--router=http://router.example"]) == 0
+    assert "runs an earlier release" in capsys.readouterr().out
 
 
 def test_status_names_an_instance_that_is_still_loading(capsys):

@@ -145,42 +145,44 @@ async def test_clients_that_leave_without_output_need_attention(stream, monkeypa
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-async def test_client_that_leaves_after_some_tokens_has_not_abandoned_its_request(kind, monkeypatch):
-    async def stall_midway(events):
-        yield frame(b"".join(map(encode, events[:4])))
-        await has_left.wait()
+async def test_client_that_leaves_a_stream_has_waited_since_its_last_token(kind):
+    async def stall_twice(events):
+        yield frame(b"".join(map(encode, events[:3])))
+        await may_go_on.get()
+        yield frame(encode(events[3]))
+        await may_go_on.get()
 
-    monkeypatch.setattr("kvferry.router.admin.series.MIN_ABANDONED_SECONDS", 0)
-    monkeypatch.setattr("kvferry.router.admin.client_health._MIN_FAILURES", 1)
-    has_left = asyncio.Event()
+    may_go_on = asyncio.Queue()
     async with serve_streams(kind) as (cluster, engine):
-
-        async def list_outcomes():
-            return [each["outcome"] for each in (await call(cluster, "ListRequests"))["requests"]]
-
-        engine.scripts = [stall_midway]
+        engine.scripts = [stall_twice]
         async with cluster.http.stream("POST", "/v1/chat/completions", json=CHAT | {"tools": TOOLS, "stream": True}) as response:
-            await anext(response.aiter_raw())
-        await eventually(list_outcomes, "the request has ended")
-        has_left.set()
-        assert await list_outcomes() == ["cancelled"]
-        assert "abandoned" not in str(await list_felt(cluster))
+            events = (line async for line in response.aiter_lines() if line)
+            for _ in range(3):
+                await anext(events)
+            await asyncio.sleep(0.2)
+            may_go_on.put_nowait(None)
+            await anext(events)
+            await asyncio.sleep(0.2)
+        finished = cluster.router.admin._requests._requests
+        await eventually(lambda: finished, "the request has ended")
+        may_go_on.put_nowait(None)
+    [request] = finished
+    assert 0 < request.left_after_seconds < request.seconds - request.ttft - 0.1
 
 
 @pytest.mark.parametrize(
-    ("account", "count", "seconds", "has_output", "expected"),
+    ("account", "count", "seconds", "expected"),
     [
-        (Account("m"), 25, 30, False, ["20% of the recent requests for model m"]),
-        (Account("m", ACME), 3, 30, False, [f"100% of the recent requests of tenant {ACME} for model m"]),
-        (Account("m"), 24, 30, False, []),
-        (Account("n"), 2, 30, False, []),
-        (Account("m"), 100, 0.5, False, []),
-        (Account("m"), 100, 30, True, []),
+        (Account("m"), 25, 30, ["20% of the recent requests for model m"]),
+        (Account("m", ACME), 3, 30, [f"100% of the recent requests of tenant {ACME} for model m"]),
+        (Account("m"), 24, 30, []),
+        (Account("n"), 2, 30, []),
+        (Account("m"), 100, 0.5, []),
     ],
 )
-def test_which_cancellations_need_attention_beside_a_hundred_successes(account, count, seconds, has_output, expected):
+def test_which_cancellations_need_attention_beside_a_hundred_successes(account, count, seconds, expected):
     series = TimeSeries(started=0)
-    left = FinishedRequest("r", 1000 - seconds, 0, seconds, "", "", "", "cancelled", account=account, has_sent_output=has_output)
+    left = FinishedRequest("r", 940, 0, 60, "", "", "", "cancelled", account=account, left_after_seconds=seconds)
     for _ in range(count):
         series.add(left)
     for _ in range(100):

@@ -152,6 +152,19 @@ def assert_aborted(response, text=""):
     assert (choice["text"], choice["finish_reason"]) == (text, "abort")
 
 
+@pytest.mark.parametrize("stream", [False, True])
+async def test_aborted_request_does_not_count_as_abandoned(fleet, stream):
+    await fleet.start_router(max_requests=1, max_queue=8)
+    await fleet.hold_in_decode("running")
+    request = fleet.send("mine", stream=stream)
+    await eventually(lambda: len(fleet.list_runs()) == 2, "it is queued")
+    await fleet.abort("mine")
+    await request
+    finished = fleet.router.router.admin._requests._requests
+    await eventually(lambda: any(each.outcome == "cancelled" for each in finished), "the request is recorded")
+    assert not any(each.left_after_seconds for each in finished)
+
+
 async def test_queued_request_is_aborted_without_reaching_an_engine(fleet):
     await fleet.start_router(max_requests=1, max_queue=8)
     running = await fleet.hold_in_decode("running")
