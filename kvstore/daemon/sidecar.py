@@ -33,6 +33,7 @@ from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.kvstore.auto_sizes import size_disk, size_store
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
+from kvferry.kvstore.daemon.erasing.history import erase_history
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
 from kvferry.kvstore.daemon.erasing.unopened import UnopenedDisks
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
@@ -406,6 +407,7 @@ class Sidecar:
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))
                 pool.loops.extend((device.run, partial(offers.run, self._connector.open_channel)))
+            pool.loops.append(partial(erase_history, self._order, node.lookups))
             self._pools[pool_id] = pool
             self._exporter.add_pool(node)
             self._links.memories.append(memory)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter, OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, repeat
@@ -145,6 +145,16 @@ class Lookups:
         limited = self._store.ask(lambda pool, _: list(pool.quotas.limits)) if self._store else []
         unused = {namespace: _Use() for namespace in limited if namespace not in self._uses}
         return tuple(self._summarize(namespace, use) for namespace, use in {**unused, **self._uses}.items())
+
+    def forget(self, is_erased: Callable[[Namespace], bool]) -> None:
+        """Drop the counters and the recent lookups of the namespaces that ``is_erased`` selects."""
+        for tenant in list(filter(is_erased, self._uses)):
+            del self._uses[tenant]
+        requests = {lookup.request for _, lookup in self._recent if is_erased(lookup.namespace)}
+        kept = [(when, lookup) for when, lookup in self._recent if lookup.request not in requests]
+        self._recent = deque(kept, maxlen=_MAX_LOOKUPS)
+        self._chains = deque((request, chain) for request, chain in self._chains if request not in requests)
+        self._chain_bytes = sum(len(chain) for _, chain in self._chains)
 
     async def run(self) -> None:
         """Poll the pool's log of stored and evicted blocks until cancelled, so that a miss can say when its block was evicted."""

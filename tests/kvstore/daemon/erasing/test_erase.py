@@ -83,6 +83,28 @@ def test_sidecar_that_was_offline_during_a_tenant_erase_applies_it_from_the_obje
     assert count_hits(start("new"), salted) == NUM_BLOCKS
 
 
+def test_sidecar_forgets_the_name_and_the_lookups_of_an_erased_tenant(erase, start, attach):
+    def look_up(tenant):
+        worker.call(api.LEASE, Lease(tenant, chain(tenant, 1), derive_namespace(tenant, "salt")))
+        wait_until(lambda: sidecar.call(api.GET_LOOKUPS, tenant, "store0"))
+
+    def list_names_after(flag):
+        assert erase([sidecar], flag)[0] == 0
+        return sorted(use.namespace for use in worker.status().namespaces)
+
+    sidecar = start()
+    worker = attach(sidecar)
+    look_up("acme")
+    look_up("globex")
+    assert list_names_after("--model=m") == ["acme", "globex"]
+    assert list_names_after("--tenant=acme") == ["globex"]
+    assert not sidecar.call(api.GET_LOOKUPS, "acme", "store0")
+    assert sidecar.call(api.GET_LOOKUPS, "globex", "store0")
+    look_up("acme")
+    assert list_names_after("--tenant=globex") == ["acme"]
+    assert list_names_after("--everything") == []
+
+
 def test_erasing_a_tenant_that_matches_no_data_prints_a_hint(erase, start, open_mooncake):  # noqa: F811
     sidecar = start()
     store = open_mooncake(sidecar, namespace="model", tenant="acme")
