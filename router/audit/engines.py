@@ -24,6 +24,10 @@ CALL_SECONDS = 120.0
 
 _MIN_POLL_SECONDS = 0.02
 _MAX_POLL_SECONDS = 1.0
+# The ranks read a fixed amount of KV in each step, and a poll turns quick, empty steps into forward passes. Concurrent audits
+# would thus hold each other up, unless each pauses for longer than its poll has taken.
+_PAUSE_PER_POLL_SECOND = 3.0
+_MAX_PAUSE_SECONDS = 8.0
 _FULL_REPLY_BYTES = 1 << 18  # After a shorter reply, the ranks have yet to produce the rest.
 
 # SGLang's health checks use this name. A decode instance then skips the hand-off, and connects to nothing.
@@ -83,14 +87,17 @@ class Target:
     async def _fetch_replies(self, order: Order) -> list[dict[str, Any]]:
         replies = []
         pause = _MIN_POLL_SECONDS
+        now = asyncio.get_running_loop().time
         while True:
+            sent_at = now()
             # vLLM's ranks may report a sketch one step late, so this request takes two.
             response = await self._send(order, (0,), "", 2)
             replies.append(await asyncio.to_thread(self._read_reply, response))
             if not replies[-1].get("has_more"):
                 return replies
             if len(response) < _FULL_REPLY_BYTES:
-                await asyncio.sleep(pause)
+                min_pause = min(_PAUSE_PER_POLL_SECOND * (now() - sent_at), _MAX_PAUSE_SECONDS)
+                await asyncio.sleep(max(pause, min_pause))
                 pause = min(2 * pause, _MAX_POLL_SECONDS)
 
     def _read_reply(self, response: bytes) -> dict[str, Any]:

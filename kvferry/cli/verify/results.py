@@ -160,7 +160,7 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
         return Row(check, route, SKIPPED, unsupported.reason)
     if why := next((each.reason for each in answers if each.outcome != "right"), missed):
         if "timed out" in why:
-            why = f"{why.rstrip('.')}. If the engines are only slow, raise the router's --idle-timeout and --stall-timeout."
+            why = f"{why.rstrip('.')}. If the engines are slow, retry at a lower load, and check the router's --stall-timeout."
         return Row(check, route, NOT_TESTED, why, len(answers), max_error)
     paths = "".join(f", over {path}" for path in sorted({each.path for each in answers} - {""}))
     count = format_count(len(answers), "prompt")
