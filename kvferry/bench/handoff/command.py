@@ -32,14 +32,36 @@ __all__ = ["run"]
 def run(config: BenchHandoffConfig) -> int:
     """Run the benchmark. Raises ConfigError, or InternalError if a hand-off fails."""
     _check_config(config)
+    if config.links:
+        _run_on_links(config)
+    else:
+        _run_on_paths(config)
+    return 0
+
+
+def _run_on_links(config: BenchHandoffConfig) -> None:
+    from kvferry.bench.handoff.shaped import report, runner  # They import the native core.
+
+    jobs = runner.plan_jobs(config)
+    _require_memory(runner.estimate_pool_bytes(config, jobs), "Lower --link-rate.")
+    go_first()
+    progress = track(config.links, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
+    results = [runner.measure(config, link, jobs) for link in progress]
+    if config.json:
+        print(json.dumps({"handoffs": [job._asdict() for job in jobs], "links": results}, default=asdict))
+    else:
+        report.show(results)
+
+
+def _run_on_paths(config: BenchHandoffConfig) -> None:
     from kvferry.bench.handoff import runner  # It imports the native core.
 
     setups = list(itertools.product(config.paths, config.models))
-    _require_memory(max(runner.estimate_pool_bytes(config, model, path) for path, model in setups))
+    pool_bytes = max(runner.estimate_pool_bytes(config, model, path) for path, model in setups)
+    _require_memory(pool_bytes, "Lower --totals or --staging-bytes, or use --staged-only.")
     go_first()  # Sidecars raise their priority, so every contender inherits the same.
     progress = track(setups, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
     _print_results(config, [runner.measure(config, model, path) for path, model in progress])
-    return 0
 
 
 def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) -> None:
@@ -54,13 +76,13 @@ def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) 
         show(rows, costs, ratios)
 
 
-def _require_memory(pool_bytes: int) -> None:
+def _require_memory(pool_bytes: int, hint: str) -> None:
     fields = dict(line.split()[:2] for line in Path("/proc/meminfo").read_text().splitlines())
     if pool_bytes > (available := int(fields["MemAvailable:"]) << 10):
         raise ConfigError(
             "the benchmark does not fit in memory",
             why=f"its pools need {pool_bytes / (1 << 30):.1f} GiB, and {available / (1 << 30):.1f} GiB are available",
-            hint="Lower --totals or --staging-bytes, or use --staged-only.",
+            hint=hint,
         )
 
 
@@ -70,9 +92,10 @@ def _check_config(config: BenchHandoffConfig) -> None:
         check_checkout(config.baseline)
     if why := slowness():
         raise ConfigError("bench handoff needs the native core", why=why, hint="Reinstall kvferry with a C++ compiler available.")
-    if BenchPath.NOOP in config.paths:
+    paths = () if config.links else config.paths
+    if BenchPath.NOOP in paths:
         require_core()
-    for path in config.paths:
+    for path in paths:
         find_ports(path.data_path, (), config.rdma)
     for impl in [*map(peer_impl, config.peer), *([Impl.NIXL_TUNED] if DevicePath.NIXL in config.device_path else [])]:
         if (error := check_dependencies(impl)) is not None:

@@ -133,7 +133,9 @@ class Instances(Children):
     def _start_ranks(self, directory: Path, role: Role, caches: list[Region]) -> RankGroup:
         children = []
         for rank in range(self.layout.tp_size):
-            spec = RankSpec(directory / role.value, role, _list_fields(replace(self.layout, tp_rank=rank)), self._staging_bytes)
+            spec = RankSpec(
+                directory / role.value, role, list_layout_fields(replace(self.layout, tp_rank=rank)), self._staging_bytes
+            )
             spec = spec._replace(direct_path=self._direct_path, variables=tuple(self._variables.items()))
             if self._staging_bytes and not self._is_noop:
                 with contextlib.closing(create_arena(self.layout.pool_bytes, None)) as memory:
@@ -153,6 +155,6 @@ class Instances(Children):
         return [sidecar.ask(True) for sidecar in self._sidecars]
 
 
-def _list_fields(layout: Layout) -> dict[str, Any]:
+def list_layout_fields(layout: Layout) -> dict[str, Any]:
     """Return the fields that differ from their defaults, because a baseline may lack the others."""
     return {field.name: value for field in fields(layout) if (value := getattr(layout, field.name)) != field.default}

@@ -41,13 +41,17 @@ def measure(config: BenchHandoffConfig, model: BenchModel, path: BenchPath) -> d
             with contextlib.ExitStack() as stack:
                 cases = _Contest(config, model, path, Path(directory), stack).run()
         except (PairError, WrongBytesError) as error:
-            logs = sorted(Path(directory).glob("*.log")) + sorted(Path(directory).glob("*/*.log"))
-            lines = [line for log in logs for line in log.read_text(errors="replace").splitlines()]
-            causes = [line for line in lines if "failed" in line or "Error: " in line]
-            raise InternalError(
-                f"the benchmark failed on the {path.value} path", why="; ".join([str(error), *causes[:1]])
-            ) from error
+            why = explain_failure(error, Path(directory))
+            raise InternalError(f"the benchmark failed on the {path.value} path", why=why) from error
     return {total: cases[count_blocks(model, total, config.ranks)] for total in config.totals}
+
+
+def explain_failure(error: Exception, directory: Path) -> str:
+    """Return the error's message, and the first failure in the logs in ``directory``."""
+    logs = sorted(directory.glob("*.log")) + sorted(directory.glob("*/*.log"))
+    lines = [line for log in logs for line in log.read_text(errors="replace").splitlines()]
+    causes = [line for line in lines if "failed" in line or "Error: " in line]
+    return "; ".join([str(error), *causes[:1]])
 
 
 def estimate_pool_bytes(config: BenchHandoffConfig, model: BenchModel, path: BenchPath) -> int:

@@ -119,7 +119,7 @@ class Rank:
     def begin_prefill(self, name: RequestId, blocks: tuple[BlockId, ...]) -> None:
         chunks = (Chunk(name, blocks, next(self._holds)),) if self._cache else ()
         plan = StepPlan((Prompt(name, name, (blocks,), has_all_tokens=True),), chunks=chunks)
-        self._pending = {name, *(chunk.offer_hold for chunk in chunks)}
+        self._pending |= {name, *(chunk.offer_hold for chunk in chunks)}
         with self._meter:
             self._agent.begin(plan)
 
@@ -151,7 +151,7 @@ class Rank:
 
     def load(self, name: RequestId, blocks: tuple[BlockId, ...], addresses: tuple[str, ...], early: bool) -> tuple[float, float]:
         """Receive a prompt's KV. Return when the engine requested it, and when it learned that it had arrived."""
-        load = Load(name, Source("bench", addresses, name, early), blocks, 0)
+        load = self._create_load(name, blocks, addresses, early)
         with self._meter:
             started = time.monotonic()
             self._agent.load([load])
@@ -161,6 +161,9 @@ class Rank:
         if finished.failed:
             raise RuntimeError("the hand-off failed")
         return started, notified
+
+    def _create_load(self, name: RequestId, blocks: tuple[BlockId, ...], addresses: tuple[str, ...], early: bool) -> Load:
+        return Load(name, Source("bench", addresses, name, early), blocks, 0)
 
     def _take_released(self, finished: list[RequestId]) -> None:
         self._pending.difference_update(self._agent.take_finished(finished).sent)
