@@ -81,8 +81,9 @@ class HandoffReport:
 
     Attributes:
         transfer_seconds: Time during which data was in flight.
-        tail_seconds: Time from computing the last layer to the last ACK. This is the latency that decode sees.
+        tail_seconds: Time from computing the last layer to the last ACK, without ``queue_seconds``.
         detail: Why the transfer was slower than it could be, such as a faster path being unavailable. Otherwise empty.
+        queue_seconds: Time after the prefill during which it waited for other hand-offs, with nothing in flight.
     """
 
     request: RequestId
@@ -95,6 +96,7 @@ class HandoffReport:
     transfer_seconds: float
     tail_seconds: float
     detail: str = ""
+    queue_seconds: float = 0.0
 
     @property
     def gigabytes_per_second(self) -> float:

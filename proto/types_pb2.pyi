@@ -576,6 +576,7 @@ class HandoffReport(_message.Message):
     TAIL_SECONDS_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     DIRECT_PATH_FIELD_NUMBER: _builtins.int
+    QUEUE_SECONDS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     path: Global___Path.ValueType
     tokens: _builtins.int
@@ -589,6 +590,8 @@ class HandoffReport(_message.Message):
     """"rdma-direct" or "nixl" if the transfer bypassed host memory. `path` is then PATH_RDMA, because older readers reject
     values that they do not know.
     """
+    queue_seconds: _builtins.float
+    """The time after the prefill during which it waited for other hand-offs. The two other times do not include it."""
     @_builtins.property
     def source(self) -> Global___NodeAddress: ...
     @_builtins.property
@@ -607,10 +610,11 @@ class HandoffReport(_message.Message):
         tail_seconds: _builtins.float = ...,
         detail: _builtins.str = ...,
         direct_path: _builtins.str = ...,
+        queue_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "detail", b"detail", "direct_path", b"direct_path", "pages", b"pages", "path", b"path", "request", b"request", "source", b"source", "tail_seconds", b"tail_seconds", "target", b"target", "tokens", b"tokens", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "detail", b"detail", "direct_path", b"direct_path", "pages", b"pages", "path", b"path", "queue_seconds", b"queue_seconds", "request", b"request", "source", b"source", "tail_seconds", b"tail_seconds", "target", b"target", "tokens", b"tokens", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -138,7 +138,9 @@ class Feedback:
             # transfer_seconds omits waits for a bandwidth limit. tail_seconds includes those, but counts only from the end of the
             # prefill to the end of the transfer.
             seconds = max(report.transfer_seconds, report.tail_seconds)
-            self.flight.transfer_done(self._now(), report.tokens, report.bytes, seconds, report.tail_seconds)
+            self.flight.transfer_done(
+                self._now(), report.tokens, report.bytes, seconds, report.tail_seconds, report.queue_seconds
+            )
 
 
 def _sum_finished(output: bytes) -> int:

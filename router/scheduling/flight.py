@@ -212,21 +212,23 @@ class Flight:
         if self._is_queued:
             self._dequeue(None, now)
 
-    def transfer_done(self, now: float, num_tokens: int, num_bytes: int, seconds: float, tail_seconds: float) -> None:
-        """Report a hand-off that sent data for ``seconds``, and ended ``tail_seconds`` after prefill.
+    def transfer_done(
+        self, now: float, num_tokens: int, num_bytes: int, seconds: float, tail_seconds: float, queue_seconds: float = 0.0
+    ) -> None:
+        """Report a hand-off that sent data for ``seconds``, of which ``tail_seconds`` after prefill, and waited for its turn.
 
         The report may be late. ``num_tokens`` is the whole prompt, including any part that was not sent.
         """
-        is_valid = 0 <= seconds < math.inf and 0 <= tail_seconds < math.inf
+        is_valid = 0 <= seconds < math.inf and 0 <= tail_seconds < math.inf and 0 <= queue_seconds < math.inf
         if self._transfer is None or not is_valid or not self._note(Progress.TRANSFER_DONE, now):
             return
-        self.on_report("transfer_done", num_tokens, num_bytes, seconds, tail_seconds)
+        self.on_report("transfer_done", num_tokens, num_bytes, seconds, tail_seconds, queue_seconds)
         plan = self.prediction.plan
-        self._tail_seconds = tail_seconds
+        self._tail_seconds = queue_seconds + tail_seconds
         self._network.close(self._transfer)
         if num_bytes and seconds > 0:
-            end = min(now, self.times.get(Progress.PREFILL_DONE, now) + tail_seconds)
-            self._network.learn(self._transfer, num_bytes, seconds, end)
+            end = min(now, self.times.get(Progress.PREFILL_DONE, now) + self._tail_seconds)
+            self._network.learn(self._transfer, num_bytes, seconds, end, has_queued=queue_seconds > 0)
             self._learn_size(num_tokens, num_bytes)
             hideable = min(seconds, plan.compute)
             self._profile.overlap[plan.queue > 0].add(min(max(0.0, seconds - tail_seconds), hideable), hideable)

@@ -20,8 +20,9 @@ __all__ = ["DispatchPlan", "Overlap", "is_at"]
 
 # Shorter prefills are not split, because the decode instance would mostly busy-wait.
 _MIN_SPLIT_SECONDS = 0.2
-# A longer prefill is overlapped only for its last seconds, which suffice to send its earlier chunks.
-_MAX_OVERLAP_SECONDS = 10.0
+# A longer prefill is overlapped only for its last seconds, or for this multiple of its predicted transfer time if that is more.
+_MIN_OVERLAP_SECONDS = 10.0
+_TRANSFER_MARGIN = 1.5
 # The part of a decode instance's free blocks that may wait for unfinished prefills. Finished ones need the rest: until they
 # are received, they occupy the prefill instance's blocks, without which a preempted prefill cannot resume.
 _MAX_RESERVED_FRACTION = 0.5
@@ -230,7 +231,8 @@ def _choose_delay(flight: Flight) -> float:
     if not demand.prompt_tokens and hit_ratio >= MIN_FULL_HIT_RATIO:
         # The hit ratio comes from the routing history. The prompt may be cached to its end, and its prefill then ends at once.
         return 0.0
-    return max(0.0, flight.prediction.plan.compute - _MAX_OVERLAP_SECONDS)
+    overlap = max(_MIN_OVERLAP_SECONDS, _TRANSFER_MARGIN * flight.prediction.wire)
+    return max(0.0, flight.prediction.plan.compute - overlap)
 
 
 def _find_obstacle(params: Mapping[str, Any]) -> Obstacle | None:

@@ -84,9 +84,10 @@ class _Link:
     def get_capacity(self, now: float) -> float:
         return self.own.value if now < self.own.expires_at else self.typical.value
 
-    def measure_concurrency(self, start: float, end: float) -> float:
+    def measure_concurrency(self, start: float, end: float, only_finished: bool) -> float:
         """Return the mean number of transfers in a past period, plus one."""
-        others = (each for each in chain(self.open, self.finished) if each.start < end and each.end > start)
+        known = self.finished if only_finished else chain(self.open, self.finished)
+        others = (each for each in known if each.start < end and each.end > start)
         return 1 + sum(min(end, each.end) - max(start, each.start) for each in others) / (end - start)
 
 
@@ -176,14 +177,17 @@ class Network:
         for link in transfer.links:
             link.open.pop(transfer, None)
 
-    def learn(self, transfer: Transfer, num_bytes: int, seconds: float, end: float) -> None:
-        """Update the capacities of a closed transfer's links. A link is not blamed for a rate that another one explains."""
+    def learn(self, transfer: Transfer, num_bytes: int, seconds: float, end: float, *, has_queued: bool = False) -> None:
+        """Update the capacities of a closed transfer's links. A link is not blamed for a rate that another one explains.
+
+        If the transfer has queued, the hand-offs on its links take turns, so those that are still open took nothing from it.
+        """
         transfer.start = end - seconds
         transfer.end = end
         self._mean_bytes.add(num_bytes)
         if transfer.start < end and num_bytes > _MIN_RELATIVE_SIZE * self._mean_bytes.value:
             rate = num_bytes / seconds / transfer.health
-            samples = {link: rate * link.measure_concurrency(transfer.start, end) for link in transfer.links}
+            samples = {link: rate * link.measure_concurrency(transfer.start, end, has_queued) for link in transfer.links}
             saturated = [link for link, sample in samples.items() if sample >= _EXPLAINED * link.get_capacity(end)]
             for link in saturated or transfer.links:
                 link.own.add(samples[link], end)

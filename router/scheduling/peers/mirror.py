@@ -94,8 +94,8 @@ def _replay(flights: dict[int, Flight], report: Report, now: float) -> None:
             flight.prefill_done(now, int(num_tokens), int(num_cached) if num_cached >= 0 else None, is_sending=True)
         case "release_prefill", _:
             flight.release_prefill(now)
-        case "transfer_done", (num_tokens, num_bytes, seconds, tail_seconds, *_):
-            flight.transfer_done(now, int(num_tokens), int(num_bytes), seconds, tail_seconds)
+        case "transfer_done", (num_tokens, num_bytes, seconds, tail_seconds, *newer):
+            flight.transfer_done(now, int(num_tokens), int(num_bytes), seconds, tail_seconds, *newer[:1])
         case "first_token", _:
             flight.first_token(now)
         case "finish", (num_outputs, *_):

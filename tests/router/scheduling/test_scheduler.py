@@ -72,6 +72,17 @@ def test_sharing_a_link_is_not_mistaken_for_slowness():
     assert network.predict_seconds(*ends, 1e9, 5, 5) == pytest.approx(2)
 
 
+def test_handoffs_that_take_turns_show_the_capacity_of_their_link():
+    fleet = Fleet("p d")
+    network = fleet.scheduler.network
+    ends = fleet.instances.values()
+    transfers = [network.open(*ends, 0, 10) for _ in range(10)]
+    for index, transfer in enumerate(transfers):
+        network.close(transfer)
+        network.learn(transfer, 10**9, 1, index + 1, has_queued=index > 0)
+    assert network.predict_seconds(*ends, 1e9, 11, 11) == pytest.approx(1)
+
+
 def test_slow_uplinks_keep_transfers_within_a_rack():
     fleet = Fleet("p1 p2 d1 d2").train(lambda sender, receiver: BANDWIDTH / (1 if sender[1] == receiver[1] else 3))
     fleet.now += 40

@@ -62,6 +62,12 @@ def test_decode_is_dispatched_only_for_the_last_seconds_of_a_long_prefill():
     assert flight.prediction.plan.compute - overlap.plan(flight, "t", 0).delay == pytest.approx(10)
 
 
+def test_overlap_is_long_enough_for_a_slow_transfer():
+    flight = Fleet("p0 d0").place(500_000)
+    flight.prediction = flight.prediction._replace(plan=flight.prediction.plan._replace(compute=60), wire=21)
+    assert 0 < create_overlap().plan(flight, "t", 0).delay <= 60 - 21
+
+
 @pytest.mark.parametrize(
     ("capacity", "usage", "expected"),
     [(50_000, 0.0, 3), (50_000, 0.5, 1), (50_000, 0.9, 0), (0, 0.0, 1)],
