@@ -485,7 +485,7 @@ class Sidecar:
         self._exporter.count_sent(traffic, report, error)
         self._links.observe(traffic, report, error)
         if error is None:
-            self._fallbacks.observe(report)
+            self._fallbacks.observe(report, is_handoff=traffic is TrafficClass.HANDOFF)
 
     def _is_waiting_for_rdma(self) -> bool:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))

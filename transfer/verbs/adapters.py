@@ -25,6 +25,7 @@ from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port, discover, node_of_memory
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
+from kvferry.transfer.verbs.efa import has_only_efa
 from kvferry.transfer.verbs.faults import translate_errors
 from kvferry.transfer.verbs.gid import find_routes, rank_gids, require_supported
 from kvferry.transfer.verbs.inventory import Inventory
@@ -67,6 +68,8 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
                     why=states or "no active RoCE or InfiniBand port was found",
                     hint="Run `kvferry doctor` to check devices and ports.",
                 )
+            if has_only_efa(ports):  # Installing the missing software would not help.
+                require_supported(ports[0])
             require_software()
             return _probe_ports(ports, memory)
     except KvferryError as error:

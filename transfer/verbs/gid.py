@@ -7,6 +7,7 @@ from ipaddress import IPv6Address
 
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import Gid, GidKind, IPAddress, LinkLayer, Port
+from kvferry.transfer.verbs.efa import EFA_ADVICE, EFA_CAUSE, is_efa
 
 __all__ = ["choose_gid", "find_routes", "ports_toward", "require_supported"]
 
@@ -20,11 +21,12 @@ def require_supported(port: Port) -> None:
             hint="Use a RoCE or InfiniBand device, or --path tcp.",
         )
     if port.link_layer is LinkLayer.UNKNOWN:
-        is_efa = port.driver == "efa" or port.device.startswith("efa")
+        if is_efa(port):
+            raise ConfigError(f"{port} cannot be used", why=EFA_CAUSE, hint=EFA_ADVICE)
         raise ConfigError(
             f"{port} cannot be used",
-            why="AWS EFA has no reliable connected (RC) queue pairs" if is_efa else "it is neither RoCE nor InfiniBand",
-            hint="Use --path tcp, with more --streams and one --data-from address per interface.",
+            why="it is neither RoCE nor InfiniBand",
+            hint="Use --path tcp, with one --data-from address per interface.",
         )
     if (index := _get_fixed_index(port)) is not None and all(gid.index != index for gid in port.gids):
         raise ConfigError(

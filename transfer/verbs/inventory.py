@@ -11,6 +11,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.config.rdma_settings import GpuDevices, RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import LinkLayer, Port
+from kvferry.transfer.verbs.efa import EFA_CAUSE, has_only_efa
 from kvferry.transfer.verbs.gid import rank_gids
 from kvferry.transfer.verbs.selection import select_ports
 
@@ -58,6 +59,10 @@ class Inventory:
             selected = ()
             if not self._has_had_ports:
                 self._absence = f"{error.what}: {error.why}"
+        if has_only_efa(discovered):
+            self._absence = EFA_CAUSE
+        elif self._absence == EFA_CAUSE:
+            self._absence = ""
         self.selected = [replace(port, settings=self._settings) for port in selected]
         self._failures = {port: failure for port, failure in self._failures.items() if port in self.selected}
 
@@ -96,4 +101,6 @@ class Inventory:
                 causes.append(f"{port} has no usable GID")
             elif port not in in_use:
                 causes.append(f"{port} is active, but is still being set up")
-        return "; ".join(causes) if self.selected else self._absence
+        if not self.selected or self._absence == EFA_CAUSE:
+            return self._absence
+        return "; ".join(causes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import resource
+from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import choose_binding, explain_installation
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port, discover
+from kvferry.transfer.verbs.efa import EFA_ADVICE, EFA_CAUSE, has_only_efa
 from kvferry.transfer.verbs.faults import translate_errors
 from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.transfer.verbs.selection import list_expected_ports, select_ports
@@ -54,6 +56,10 @@ def _check_all(ports: tuple[Port, ...], pool_bytes: int, needed: bool, root: Pat
         )
         why = "no RDMA device found; transfers between hosts will use TCP"
         return [_check_pyverbs(), Row(what, CheckState.MISSING, why, hint if needed else "", needed)]
+    if has_only_efa(ports):
+        port_notes = [replace(_check_port(port), hint="") for port in ports]  # A host can have 32, so advise only once.
+        why = f"{EFA_CAUSE}, so staged transfers between hosts will use TCP"
+        return [*port_notes, Row(what, CheckState.MISSING, why, EFA_ADVICE, needed)]
     core = _check_core()
     port_rows = {port: _check_port(port) for port in ports}
     usable = [str(port) for port, row in port_rows.items() if row.state is not CheckState.MISSING]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from kvferry.clock import Clock
@@ -9,6 +10,7 @@ from kvferry.config import PathPolicy
 from kvferry.handoff import HandoffReport
 from kvferry.node import RDMA_REQUIRED
 from kvferry.transfer.verbs.device import Port
+from kvferry.transfer.verbs.efa import EFA_ADVICE, EFA_CAUSE
 from kvferry.types import Path
 
 __all__ = ["RdmaFallbacks"]
@@ -35,9 +37,14 @@ class RdmaFallbacks:
         self._clock = clock
         # The peers' pools to which the latest transfer fell back to TCP, each with the time and the cause, oldest first.
         self._peers: dict[str, tuple[float, str]] = {}
+        self._tcp_handoff_at = -math.inf
 
-    def observe(self, report: HandoffReport) -> None:
+    def observe(self, report: HandoffReport, *, is_handoff: bool = True) -> None:
         """Record whether a completed transfer fell back to TCP. One that did not clears the warning about its peer."""
+        if is_handoff and report.path is Path.TCP:
+            self._tcp_handoff_at = self._clock.now()
+        elif report.path is Path.NIXL:
+            self._tcp_handoff_at = -math.inf
         self._peers.pop(report.target.node, None)
         if self._is_enabled and report.path is Path.TCP:
             self._peers[report.target.node] = self._clock.now(), report.detail
@@ -58,7 +65,8 @@ class RdmaFallbacks:
         """
         self._is_expected |= has_ports
         if self._is_required and self._is_expected and not has_ports:
-            return f"{RDMA_REQUIRED}{cause or 'this host has no RDMA device'}. Run `kvferry doctor` for details."
+            advice = f"Allow tcp in --path. {EFA_ADVICE}" if cause == EFA_CAUSE else "Run `kvferry doctor` for details."
+            return f"{RDMA_REQUIRED}{cause or 'this host has no RDMA device'}. {advice}"
         if not self._is_enabled:
             return ""
         since = self._clock.now() - _REMEMBER_SECONDS
@@ -68,6 +76,9 @@ class RdmaFallbacks:
                 return ""
             detail = self._peers[peer][1].removeprefix("RDMA unavailable: ").rstrip(".")
             return f"{peer} was not reachable over RDMA{detail and ': '}{detail}. {_ADVICE}"
+        # Only hand-offs can take NIXL, so a warning about the store's transfers could never be cleared.
+        if cause == EFA_CAUSE:
+            return f"{cause}. {EFA_ADVICE}" if self._is_expected or self._tcp_handoff_at > since else ""
         # Many hosts have an RDMA port without a cable. Report that only if RDMA was expected, or KV has recently gone over TCP.
         if cause:
             return f"{cause}. Run `kvferry doctor` for details." if self._is_expected or peer else ""

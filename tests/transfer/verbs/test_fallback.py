@@ -10,7 +10,7 @@ from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from operator import attrgetter, itemgetter
 from types import ModuleType, SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import httpx
 import numpy as np
@@ -324,12 +324,29 @@ def test_pool_above_max_mr_size_is_still_tried_and_a_failure_names_that_limit(ve
         assert ("max_mr_size is 8192" in str(caught.value)) is (pool is memory)
 
 
-def test_sidecar_and_doctor_explain_that_aws_efa_is_unsupported(verbs, tmp_path, caplog):
+async def test_log_doctor_and_router_explain_tcp_on_aws_efa_and_recommend_nixl(verbs, tmp_path, caplog):
     add_device(tmp_path / "aws", "rdmap16s27", {0: ("fe80::1", "", "")}, node="7: unspecified", link_layer="Unknown")
     verbs.discover.return_value = [replace(port, driver="efa") for port in discover(tmp_path / "aws")]
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
-    (row,) = (row for row in rdma.examine(4096, False) if row.what == "RDMA rdmap16s27/1")
-    assert all("AWS EFA has no reliable connected" in text for text in (caplog.text, row.why))
+    rows = {row.what: row for row in rdma.examine(4096, False)}
+    assert "AWS EFA has no reliable connected" in rows["RDMA rdmap16s27/1"].why
+    config = DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10)
+    with patch("kvferry.kvstore.daemon.sidecar.RdmaFallbacks") as factory:
+        fallbacks = factory.return_value = RdmaFallbacks(config.path, [], ManualClock())
+        async with serve(config) as node:
+
+            def send(path, **options):
+                fallbacks.observe(SimpleNamespace(target=SimpleNamespace(node="peer"), path=path, detail=""), **options)
+                return list_router_warnings(node.describe())
+
+            assert send(Path.SHM) == []
+            (warning,) = send(Path.TCP)
+            assert send(Path.NIXL) == send(Path.TCP, is_handoff=False) == []
+    for text in (caplog.text, rows["RDMA"].why + rows["RDMA"].hint, warning):
+        assert "AWS EFA has no reliable connected" in text
+        assert "the nixl path (untested on EFA hardware)" in text
+        assert "KVFERRY_DEVICE_PATH=auto" in text
+        assert "--streams" not in text
 
 
 @pytest.mark.parametrize(("devices", "fits"), [("all", False), ("^mlx5_2", True)])
