@@ -35,7 +35,11 @@ def test_layout_mismatch_names_the_layer_that_differs():
 
 @pytest.mark.parametrize(
     ("packing", "extra", "fields"),
-    [("plain", "", []), ("amx", "", ["--block-size"]), ("plain", ", --attention-backend ROCM_ATTN", ["--block-size", "dtype"])],
+    [
+        ("plain", "", []),
+        ("amx", "", ["--block-size"]),
+        ("plain", ", --attention-backend ROCM_ATTN", ["--block-size", "KV format"]),
+    ],
 )
 def test_handoff_between_different_shardings_is_allowed_only_for_known_kv_page_formats(packing, extra, fields):
     placements = ("32 tokens a block", "64 tokens a block, heads 0 to 3 of 8, layers 0 to 1 of 4")
@@ -47,7 +51,11 @@ def test_handoff_between_different_shardings_is_allowed_only_for_known_kv_page_f
     ("theirs", "why", "flag"),
     [
         ("bfloat16, vLLM's, amx", "--dtype: float32 here, bfloat16 there", "--dtype"),
-        ("float32, vLLM's, vec, --kv-cache-dtype fp8", "dtype: the default here, --kv-cache-dtype fp8 there", "--kv-cache-dtype"),
+        (
+            "float32, vLLM's, vec, --kv-cache-dtype fp8",
+            "KV format: the default here, --kv-cache-dtype fp8 there",
+            "--kv-cache-dtype",
+        ),
     ],
 )
 def test_fingerprint_mismatch_names_the_engine_flag_that_differs(theirs, why, flag):

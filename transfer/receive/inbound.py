@@ -364,9 +364,9 @@ class InboundHandshake:
         self._path = hello.path
         if self._regions.has_device_memory and hello.path is not Path.RDMA:
             raise ProtocolError("device memory can be written only by RDMA", where=self._where())
+        require_same_fingerprint(self._identity.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
         require_compatible(self._identity.layout, hello.identity.layout, str(hello.identity.address))
         _require_common_shard(self._identity.layout, hello.identity.layout, self._where())
-        require_same_fingerprint(self._identity.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
         if not hello.checksums:
             self._handle_missing_checksums(hello)
 

@@ -193,8 +193,8 @@ def _verify_address(found: NodeAddress, target: NodeAddress, where: Where) -> No
 def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
     _verify_address(theirs.address, target, where)
     try:
-        require_compatible(ours.layout, theirs.layout, str(target))
         require_same_fingerprint(ours.fingerprint, theirs.fingerprint, str(target))
+        require_compatible(ours.layout, theirs.layout, str(target))
     except KvferryError as error:
         raise placed(error, where) from None
 

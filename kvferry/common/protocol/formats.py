@@ -27,12 +27,16 @@ _UNPACKED = ", vLLM's, plain, "
 _BACKENDS = re.compile(r", --attention-backend ([^,]+)")
 _NEEDS_WHOLE_BLOCKS = (", --attention-backend ", ", layers in ", ", opaque pages ")
 _EQUAL_TP_HINT = "Use the same --tensor-parallel-size on both sides, because one of them cannot reshard this KV cache."
+_SPLIT_BLOCKS_HINT = (
+    "Use the same --attention-backend, KV layout and draft model on both sides. "
+    "If only one side's backend splits its blocks, as FlashInfer can, use --block-size 64 on both."
+)
 _HINTS = {
     "--decode-context-parallel-size": "Set --cp-kv-cache-interleave-size to the block size, or use equal sizes on both sides.",
     "reshard": 'Use the same --block-size on both sides, and set "reshard" on both or on neither.',
     # This trait also differs at equal sizes, if only one side's backend splits its blocks.
     "--tensor-parallel-size": f"{_EQUAL_TP_HINT} They also need the same --attention-backend and KV layout.",
-    "opaque pages": 'Use the same attention backend, KV layout and state layout on both sides, also with "reshard".',
+    "opaque pages": 'Use the same attention backend, draft model, KV layout and state layout on both sides, also with "reshard".',
     "cache groups ": "Use the same draft model, cache dtypes and, if it is named, TP size on both sides.",
     "layers in ": "Use the same --speculative-config and --disable-hybrid-kv-cache-manager on both sides.",
     "heads ": _EQUAL_TP_HINT,
@@ -58,7 +62,7 @@ def _shorten_traits(difference: FieldDifference) -> FieldDifference:
     if ours[0] != theirs[0]:  # Report only the dtype, because other differences, such as the kernels' packing, follow from it.
         return FieldDifference("--dtype", ours[0], theirs[0])
     here, there = (", ".join(each for each in one if each not in other) for one, other in ((ours, theirs), (theirs, ours)))
-    return FieldDifference("dtype", here or "the default", there or "the default") if here or there else difference
+    return FieldDifference("KV format", here or "the default", there or "the default") if here or there else difference
 
 
 def find_causes(found: list[FieldDifference], ours: Sequence[str], theirs: Sequence[str]) -> list[FieldDifference]:
@@ -75,6 +79,9 @@ def suggest_fix(found: list[FieldDifference], default: str) -> str:
     if found[0].field == _BLOCK_SIZE_FLAG:
         return f"Use the same {_BLOCK_SIZE_FLAG} on both sides, because this KV format can be copied only in whole blocks."
     differing = {clause for each in found for clause in set(each.ours.split(", ")) ^ set(each.theirs.split(", "))}
+    num_opaque = sum(clause.startswith("opaque pages") for clause in differing)
+    if num_opaque == 1 and not any(clause.startswith(("reshard", "layers in ", "--kv-cache-dtype")) for clause in differing):
+        return _SPLIT_BLOCKS_HINT
     hints = [hint for start, hint in _HINTS.items() if any(clause.startswith(start) for clause in differing)]
     flags = sorted(each.partition(" ")[0] for each in (*differing, *(each.field for each in found)) if each.startswith("--"))
     return hints[0] if hints else f"Use the same {flags[0]} on both sides." if flags else default
