@@ -27,11 +27,11 @@ class OwnHost(NamedTuple):
     why: str
 
 
-def choose_own_host(directory: str, engine_host: str, environ: Mapping[str, str]) -> OwnHost:
+def choose_own_host(directory: str, engine_host: str, environ: Mapping[str, str], server_host: str = "") -> OwnHost:
     """Choose the address of a sidecar that an engine starts.
 
     ``engine_host`` is the engine's own choice. Unless the operator has set it, it follows the default route, which may lead to a
-    public network. Without a default route, it is a wildcard or loopback.
+    public network. Without a default route, it is a wildcard or loopback. ``server_host`` is the engine's ``--host``.
     """
     if engine_host not in WILDCARDS:
         for name in (*HOST_VARIABLES, "HOST_IP"):
@@ -44,11 +44,24 @@ def choose_own_host(directory: str, engine_host: str, environ: Mapping[str, str]
     # Ray copies this variable to an engine's other hosts. The route gives each its own address on that network.
     if source := _find_route(environ.get("VLLM_NIXL_SIDE_CHANNEL_HOST", "")):
         return OwnHost(source, "it is on the network of VLLM_NIXL_SIDE_CHANNEL_HOST")
+    if server_host not in WILDCARDS and (source := _find_route(server_host)):
+        return OwnHost(source, "it is on the network of the engine's --host")
     if engine_host not in (*WILDCARDS, LOOPBACK):
         return OwnHost(engine_host, "there is no route to a directory on a network")
     if engine_host in WILDCARDS and (source := _find_route(socket.gethostname())):
         return OwnHost(source, "the host's name resolves to it")
     return OwnHost(LOOPBACK, "there is neither a route to a directory on a network nor a default route")
+
+
+def can_listen(host: str) -> bool:
+    """Return whether ``host`` names an address of this host."""
+    try:
+        family, *_, place = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as trial:
+            trial.bind(place)
+    except (OSError, ValueError):
+        return False
+    return True
 
 
 def find_source_address(directory: str) -> str:

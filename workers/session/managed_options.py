@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from kvferry.common.host_addresses import HOST_HINT, LOOPBACK, WILDCARDS, choose_own_host, warn_if_local_name
+from kvferry.common.host_addresses import HOST_HINT, LOOPBACK, WILDCARDS, can_listen, choose_own_host, warn_if_local_name
 from kvferry.common.options import parse
 from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
+from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.session.sidecar_options import format_flags, list_options
 
@@ -56,7 +57,8 @@ def complete_options(
 ) -> dict[str, object]:
     """Return the ``options`` of a sidecar that an engine starts, with defaults filled in.
 
-    An option that the environment or a configuration file sets gets no default. Raises ConfigError if an option is invalid.
+    An option that the environment or a configuration file sets gets no default. Raises ConfigError if an option is invalid, or
+    if the default address belongs to another host.
     """
     # Warnings about options are hidden here, because the sidecar prints them too.
     with contextlib.redirect_stderr(io.StringIO()):
@@ -69,8 +71,11 @@ def complete_options(
     for name in ("directory", "object_url"):
         if redact(text := str(options.get(name, ""))) != text:
             log.warning("engines log their settings, so move %s and its credentials to KVFERRY_%s", name, name.upper())
-    host, why = choose_own_host(config.directory, engine.host, environ)
+    host, why = choose_own_host(config.directory, engine.host, environ, engine.server.host if engine.server else "")
     if "listen" not in given:
+        if not can_listen(host):
+            reason = f"that address was chosen because {why}, but this host does not have it"
+            raise ConfigError(f"the sidecar cannot listen on {host}", why=reason, hint=HOST_HINT)
         advice = f" Other hosts cannot connect. {HOST_HINT}" if host == LOOPBACK else ""
         log.info("the sidecar listens on %s, because %s.%s", host, why, advice)
     defaults = _choose_addresses(config, host, has_listen="listen" in given)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import io
-import socket
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from kvferry.cli.checks.row import CheckState, Row
-from kvferry.common.host_addresses import HOST_HINT, HOST_VARIABLES, WILDCARDS, choose_own_host, explain_local_name
+from kvferry.common.host_addresses import HOST_HINT, HOST_VARIABLES, WILDCARDS, can_listen, choose_own_host, explain_local_name
 from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, DoctorConfig
 from kvferry.config.common import is_unset
@@ -52,11 +51,7 @@ def check_address(sidecar: DaemonConfig, directory: str, environ: Mapping[str, s
     why = f"an engine's sidecar would listen on {host}, because {reason}"
     if host == _DEFAULT_ROUTE:
         return Row(_WHAT, CheckState.OK, why, "" if directory else "Pass --directory to see the address in your cluster.")
-    try:
-        family, *_, place = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family) as trial:
-            trial.bind(place)
-    except (OSError, ValueError):
+    if not can_listen(host):
         return Row(_WHAT, CheckState.MISSING, f"{why}, but this host has no such address", HOST_HINT, needed=True)
     if not sidecar.advertise and (is_loopback(host) or explain_local_name(host)):
         has_peers = bool(directory) and not is_loopback(directory)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvferry.common.host_addresses import can_listen
 from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
@@ -28,6 +29,7 @@ def routes(monkeypatch):
     """The source address for each destination. tests/system/net/test_hosts.py has real routes."""
     table = {}
     monkeypatch.setattr("kvferry.common.host_addresses._find_route", lambda host: table.get(host, ""))
+    monkeypatch.setattr("kvferry.workers.session.managed_options.can_listen", lambda _: True)
     return table
 
 
@@ -65,6 +67,24 @@ def test_log_names_the_variable_that_chose_the_address(caplog, variable):
     with caplog.at_level("INFO"):
         configure({}, environ={variable: "eth1" if variable.endswith("NIC") else ENGINE.host})
     assert f"listens on 10.0.0.7, because {variable} " in caplog.text
+
+
+@pytest.mark.parametrize("engine_host", [ENGINE.host, "127.0.0.1"], ids=["default route", "no default route"])
+def test_network_of_the_engines_host_flag_is_used_unless_a_directory_has_a_route(routes, engine_host):
+    routes |= {"10.2.0.7": "10.2.0.7", "router": "10.1.0.7"}
+    engine = EngineFacts(engine_host, server=ApiServer("10.2.0.7", 30000))
+    config = configure({}, engine, {})
+    assert (config.listen, config.data_listen) == ("10.2.0.7:0", "10.2.0.7:0")
+    assert configure({}, engine).listen == "10.1.0.7:0"
+
+
+@pytest.mark.parametrize("variable", ["VLLM_HOST_IP", "SGLANG_HOST_IP"])
+def test_error_names_the_variable_that_has_another_hosts_address(monkeypatch, variable):
+    monkeypatch.setattr("kvferry.workers.session.managed_options.can_listen", can_listen)
+    engine = EngineFacts("203.0.113.9")
+    with pytest.raises(ConfigError, match=f"because {variable} names it"):
+        configure({}, engine, {variable: engine.host})
+    assert configure({"listen": "127.0.0.1:0"}, engine, {variable: engine.host}).data_listen == "127.0.0.1:0"
 
 
 def test_api_server_keeps_its_ipv4_address_if_the_directory_has_only_ipv6(routes):
