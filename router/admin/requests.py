@@ -318,7 +318,7 @@ def _list_stages(request: FinishedRequest) -> list[Span]:
     if (report := request.report) and request.pair and prefills:
         # A reference worker's prefill call ends with the transfer. Other engines respond first, and send the remainder after.
         remainder = min(report.tail_seconds, report.transfer_seconds) if request.pair.decode.standalone else 0.0
-        end = min(stages[prefills[-1]].end + remainder, request.arrived + request.seconds)
+        end = min(stages[prefills[-1]].end + report.queue_seconds + remainder, request.arrived + request.seconds)
         stages.insert(prefills[-1] + 1, Span("transfer", end - report.transfer_seconds, end))
     if request.pair and request.pair.decode.standalone and stages and stages[-1].name == "decode":
         _start_decode_with_its_work(stages, request)

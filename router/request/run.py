@@ -120,6 +120,7 @@ class Run(Generic[T]):
             "gbps": report.gigabytes_per_second if report else None,
             "transfer_seconds": report.transfer_seconds if report else None,
             "tail_seconds": report.tail_seconds if report else None,
+            "link_queue_seconds": report.queue_seconds if report else None,
             "cached_tokens": self.stats.cached_tokens,
             "attempts": self._record.count_attempts(),
             "ttft_seconds": self.progress.ttft_seconds,

@@ -29,6 +29,8 @@ class TtftStage(StrEnum):
     """The engines' API servers parse, template and tokenize the prompt."""
     PREFILL = "prefill"
     """The request waits in the engine, which loads stored KV and computes the rest."""
+    LINK_QUEUE = "link_queue"
+    """The KV is computed, and waits for other hand-offs that fill the link or the staging memory."""
     TRANSFER = "transfer"
     """The KV is being transferred from the prefill instance to the decode instance."""
     DECODE = "decode"
@@ -91,7 +93,8 @@ def _list_boundaries(
     if prefill_ready == -math.inf and prefill.end >= first_token_at:
         prefill_ready = decode_ready
     busy = report.transfer_seconds if report else 0.0
-    tail = report.tail_seconds if report else 0.0
+    queued = report.queue_seconds if report else 0.0
+    tail = queued + report.tail_seconds if report else 0.0
     # SGLang starts a prefill only once the decode instance has the request too, so the prefill stage starts when both have
     # tokenized. Its prefill instance responds only after the KV transfer, so subtract ``tail``, the time by which the transfer
     # outlasted the computation.
@@ -103,12 +106,13 @@ def _list_boundaries(
     # The sidecar reports only durations, so estimate the end of the KV transfer as the later of two times. One is the end of the
     # prefill plus `tail`, the time by which the transfer outlasted it. The other is the earliest possible start, when the decode
     # instance had tokenized the prompt, plus `busy`, the time spent transferring.
-    transferred = max(prefilled + tail, decode_ready + busy)
+    transferred = max(prefilled + tail, decode_ready + queued + busy)
     return [
         *boundaries,
         (TtftStage.TOKENIZE, prefill_ready),
         (TtftStage.PREFILL, prefilled),
         (TtftStage.TOKENIZE, decode_ready),
+        (TtftStage.LINK_QUEUE, max(prefilled, decode_ready) + queued),
         (TtftStage.TRANSFER, transferred),
         (TtftStage.DECODE, math.inf),
     ]

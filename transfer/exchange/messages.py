@@ -182,6 +182,9 @@ class Request(Message, frozen=True, tag=1):
         view: The index of the set of cache arrays that holds the destination blocks. Unless it is 0, those blocks receive the
             last blocks of the sender's block table for that cache group.
         end_token: If set, a packed request's pieces lie in this many leading tokens of the full-attention cache groups.
+        load_tokens: The size by which the decode rank orders this hand-off among others, or 0 if it does not.
+        is_owed: Whether the decode rank sends this request out of that order, so that the hand-off does not starve.
+        queue_seconds: How long the hand-off has waited on the decode rank since its previous request.
     """
 
     name: Annotated[RequestId, Meta(max_length=8 * MAX_NAME)]
@@ -218,6 +221,9 @@ class Request(Message, frozen=True, tag=1):
     segment_blocks: Count = 0
     view: Count = 0
     end_token: Count = 0
+    load_tokens: Annotated[int, Meta(ge=0)] = 0
+    is_owed: bool = False
+    queue_seconds: Seconds = 0.0
 
     @property
     def kind(self) -> Kind:
@@ -408,11 +414,12 @@ class Layers(Message, frozen=True, tag=13):
 class Staged(Message, frozen=True, tag=14):
     """Tells the sidecar which host staging slots hold the blocks that it requested with :class:`Stage`.
 
-    If the copy from the GPU fails, the rank sends :class:`Withdraw` instead.
+    If the copy from the GPU fails, the rank sends :class:`Withdraw` instead. ``has_waited`` means that no slots were free.
     """
 
     job: int
     slots: tuple[int, ...]
+    has_waited: bool = False
 
 
 class Withdraw(Message, frozen=True, tag=15):

@@ -38,6 +38,7 @@ from kvferry.transfer.exchange.sends import (
 from kvferry.transfer.exchange.serving.book import OfferBook
 from kvferry.transfer.exchange.serving.deliveries import Deliveries
 from kvferry.transfer.exchange.serving.matching import Matcher
+from kvferry.transfer.exchange.serving.queue import SendQueue
 from kvferry.transfer.exchange.serving.records import Outbox
 from kvferry.transfer.exchange.serving.reporting import DeviceFailures, Reporter
 from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequests
@@ -64,7 +65,8 @@ class OfferTable:
         self._device_failures = DeviceFailures()
         staging = StagingJobs(self._outbox)
         reporter = Reporter(address, self._outbox, self._device_failures)
-        self._requests = OpenRequests(self._outbox, staging)
+        self._queue = SendQueue(layout, self._outbox)
+        self._requests = OpenRequests(self._outbox, staging, self._queue)
         self._book = OfferBook(layout, self._outbox, names=self._names, requests=self._requests, reporter=reporter)
         self._deliveries = Deliveries(
             layout,
@@ -73,6 +75,7 @@ class OfferTable:
             exposed=self.exposed,
             book=self._book,
             requests=self._requests,
+            queue=self._queue,
             staging=staging,
             reporter=reporter,
             device_failures=self._device_failures,
@@ -102,6 +105,8 @@ class OfferTable:
         """
         commands = self._outbox.begin(now)
         _HANDLERS[type(event)](self, event)
+        if self._queue.turns.waiting:
+            self._deliveries.resume(checks_deadlines=isinstance(event, Tick))
         return commands
 
     def close(self, error: KvferryError, now: float) -> list[Command]:

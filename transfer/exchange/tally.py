@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from msgspec import Struct, field
 
@@ -14,7 +15,8 @@ __all__ = ["Tally", "sum_reports"]
 class Tally(Struct):
     """Statistics of the transfers that send one prompt's KV to one decode rank.
 
-    ``busy_seconds`` is the time during which at least one of them was running.
+    ``busy_seconds`` is the time during which at least one of them was running. ``tail_seconds`` is the part of it after the
+    prefill, and the reports so far cover it until ``counted_until``.
     """
 
     started_at: float
@@ -23,10 +25,21 @@ class Tally(Struct):
     reports: list[HandoffReport] = field(default_factory=list)
     num_active: int = 0
     busy_seconds: float = 0.0
+    tail_seconds: float = 0.0
+    counted_until: float = 0.0
 
     def begin(self, now: float) -> None:
-        self.busy_seconds -= 0.0 if self.num_active else now
+        if not self.num_active:
+            self.busy_seconds -= now
+            self.counted_until = now
         self.num_active += 1
+
+    def remove_overlap(self, report: HandoffReport, computed_at: float, now: float) -> HandoffReport:
+        """Return a segment's report without the time that earlier ones have counted, and with the hand-off's tail so far."""
+        seconds = min(max(report.transfer_seconds, report.tail_seconds), now - self.counted_until)
+        self.counted_until = now
+        self.tail_seconds += min(seconds, max(0.0, now - computed_at))
+        return replace(report, transfer_seconds=seconds, tail_seconds=max(report.tail_seconds, self.tail_seconds))
 
     def end(self, report: HandoffReport | None, now: float) -> None:
         self.num_active -= 1
@@ -60,4 +73,5 @@ def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, 
         min(max_seconds, sum([report.transfer_seconds for report in reports])),
         last.tail_seconds,
         "; ".join(filter(None, (last.detail, detail))),
+        sum([report.queue_seconds for report in reports]),
     )

@@ -140,6 +140,10 @@ class BlockCredits:
     def is_spent(self) -> bool:
         return not self._num_left
 
+    @property
+    def num_left(self) -> int:
+        return self._num_left
+
     def get_whole(self) -> Credit:
         """Return all blocks that the decode rank lacks as a single batch.
 
@@ -155,10 +159,12 @@ class BlockCredits:
         """
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
 
-    def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
+    def take(self, promised: Sequence[int] | None, num_receivable: int = 0, max_part: int = MAX_BLOCKS) -> Credit | None:
+        """Return the next batch, of at most ``max_part`` blocks. :meth:`Credits.take` has the other arguments."""
         first, end = self._find_promised(promised)
         if first == end:
             return None
+        end = min(end, first + max_part)
         if self._max_blocks and end - first > min(num_receivable, self._max_credit):
             end = min(end, first + self._max_blocks)
         for group, cursor in enumerate(self._cursors):
@@ -166,7 +172,8 @@ class BlockCredits:
                 self._cursors[group] = min(end, self._bounds[group + 1])
         self._num_left -= end - first
         has_segments = 0 < self._max_blocks < end - first
-        sources = self._number_requests(first, has_segments) if self._max_blocks else self._sources
+        is_whole_in_place = not (self._max_blocks or self._number or self._num_left)
+        sources = self._sources if is_whole_in_place else self._number_requests(first, has_segments)
         before = () if self._is_relative else self._blocks[:first]
         return Credit(self._blocks[first:end], end - first, sources, before, has_segments)
 
@@ -194,7 +201,7 @@ class BlockCredits:
         self._number = self._number + 1
         fields = {
             "number": number,
-            "num_segments": self._number + -(-self._num_left // self._max_blocks),
+            "num_segments": self._number + -(-self._num_left // (self._max_blocks or MAX_BLOCKS)),
             "first_block": first if self._is_relative else 0,
             "segment_blocks": self._max_blocks if has_segments else 0,
         }

@@ -65,7 +65,7 @@ class HandoffEngine:
         self.post = self._outbox.post
         self.defer_offers = self._outbox.defer_offers
         self.sender = Sender(memory, self._outbox)
-        staged = Receiver(memory, self._outbox, layout)
+        staged = Receiver(memory, self._outbox, layout, tasks.loop)
         self._direct = DirectReceiver(direct, staged, self._outbox, tasks.loop) if direct else None
         self.receiver: Receiver | DirectReceiver = self._direct or staged
         self._on_expected = on_expected

@@ -1,8 +1,11 @@
-"""The decode side of a rank: requests KV from prefill ranks as staging slots become free, and uploads what arrives."""
+"""The decode side of a rank: requests KV from prefill ranks when it is a load's turn, and uploads what arrives."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import math
+import time
+from collections.abc import Callable, Hashable
 from functools import partial
 from itertools import chain
 
@@ -12,13 +15,15 @@ from msgspec.structs import replace
 from kvferry.control import Receive
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
+from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
+from kvferry.transfer.exchange.turns import Turn, Turns
 from kvferry.types import BlockId, DevicePath, RequestId
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.slots import Lease, Purpose
-from kvferry.workers.handoff.credits import MAX_CREDITS, Credit, Credits, Sources
+from kvferry.workers.handoff.credits import MAX_CREDITS, BlockCredits, Credit, Credits, Sources
 from kvferry.workers.handoff.direct.timing import LoadTimer
 from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.memory import Copies, Memory, cut_blocks, when_copied
@@ -27,6 +32,22 @@ from kvferry.workers.handoff.sender import new_key
 __all__ = ["Incoming", "Receiver", "to_watches"]
 
 _NO_LEASE = Lease(Purpose.RECEIVE, 0)
+_RETRY_SECONDS = 0.1
+
+
+class Demand(Struct, frozen=True):
+    """What decides a load's place among the others.
+
+    Attributes:
+        request: Any of its requests, for the hand-off's name and timeout.
+        peer: Identifies the prefill engine.
+        num_blocks: The number of blocks to receive, which is the same on all ranks.
+    """
+
+    request: m.Request
+    peer: Hashable
+    num_blocks: int
+    namespace: Namespace = NO_NAMESPACE
 
 
 class Incoming(Struct, eq=False):
@@ -49,6 +70,8 @@ class Incoming(Struct, eq=False):
             path is verified with a test pattern in those blocks, which the other loads would overwrite.
         order: The paths to try, best first. It is empty unless the rank chooses by speed.
         timer: Set if the speed of this load is measured.
+        demand: If it is None, the load does not wait for its turn.
+        idle_since: Since when it has had nothing in flight, although its prefill has ended.
     """
 
     name: RequestId
@@ -71,6 +94,9 @@ class Incoming(Struct, eq=False):
     allows_offset: bool = False
     order: tuple[DevicePath, ...] = ()
     timer: LoadTimer | None = None
+    demand: Demand | None = None
+    turn: Turn[Incoming] | None = None
+    idle_since: float = math.inf
 
 
 class _Segment(Struct, eq=False):
@@ -84,7 +110,10 @@ class _Segment(Struct, eq=False):
     credit: Credit
     number: int
     lease: Lease = _NO_LEASE
+    is_owed: bool = False
     fill: int = 0
+    posted_at: float = 0.0
+    part_bytes: int = 0  # What it counts for on the link, from getting its slots until its response.
     uploads: list[Copies] = field(default_factory=list)  # The host-to-GPU copies of this batch of blocks that are still running.
     num_uploaded: int = 0  # The number of host staging slots, counted from the first, whose copy to the GPU has started.
 
@@ -92,10 +121,11 @@ class _Segment(Struct, eq=False):
 class Receiver:
     """Receives one decode rank's KV from prefill ranks, through the sidecar's shared-memory pool that ``layout`` describes.
 
-    Call every method through ``outbox.serial.run``, which serializes them.
+    Call every method through ``outbox.serial.run``, which serializes them. ``loop`` runs the timer that lets waiting loads pass
+    a stalled one.
     """
 
-    def __init__(self, memory: Memory, outbox: Outbox, layout: Layout) -> None:
+    def __init__(self, memory: Memory, outbox: Outbox, layout: Layout, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._memory = memory
         self._outbox = outbox
         self._block_tokens = layout.block_tokens
@@ -104,6 +134,11 @@ class Receiver:
         self._watches: dict[int, Incoming] = {}
         self._fills: dict[int, _Segment] = {}
         self._loads: dict[Incoming, None] = {}
+        # A peer gets the next load's requests early. It orders them itself, and can then switch without a round trip.
+        self._turns = Turns[Incoming](max_parts_ahead=MAX_CREDITS + 1)
+        self._loop = loop
+        self._now = loop.time if loop else time.monotonic
+        self._has_timer = False
 
     def load(self, load: Incoming) -> None:
         """Start receiving a request's KV from its prefill ranks.
@@ -113,6 +148,8 @@ class Receiver:
         if load.has_ended:
             return
         self._loads[load] = None
+        if load.demand is not None:
+            self._enqueue(load, load.demand)
         if self._outbox.link is None:
             self.abort(load, PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
         elif load.plan is not None and not self._memory.reserve_for_receives():
@@ -163,6 +200,7 @@ class Receiver:
         if (segment := self._fills.pop(message.id, None)) is not None:
             load = segment.load
             segment.fill = 0
+            self._end_part(segment, message)
             load.reports += message.reports
             load.metadata = message.metadata or load.metadata
             if message.metadata and segment.credit.on_metadata:
@@ -185,24 +223,131 @@ class Receiver:
             self.abort(load, message.error)
         self._advance(load)
 
+    def _enqueue(self, load: Incoming, demand: Demand) -> None:
+        """Give a load its place in the order.
+
+        A short load in place does without, if its prefill may still run. It then saves the watch, and only its sender orders it.
+        """
+        is_short = demand.num_blocks * self._block_bytes <= MAX_CREDITS * self._turns.choose_part_bytes(demand.peer)
+        if load.watched and is_short and not self._memory.max_blocks and self._turns.is_empty:
+            load.watched = ()
+            return
+        request = demand.request
+        num_tokens = demand.num_blocks * self._block_tokens
+        load.turn = self._turns.create(load, request.name, demand.peer, demand.namespace, num_tokens, request.seconds / 2)
+
     def _advance(self, load: Incoming) -> None:
-        """Request the next batches of blocks that the prefill ranks can supply, or end the load if nothing is left to do."""
+        """Request more of a load or end it, and then go on with the loads that may have waited for it."""
+        self._request(load)
+        self._end_if_over(load)
+        if self._turns.waiting:
+            self._run(self._resume)  # This is deferred, so that it follows the fills whose slots have just been granted.
+
+    def _resume(self) -> None:
+        for turn in self._turns.iterate_waiting():
+            self._request(turn.owner)
+            self._end_if_over(turn.owner)
+        if self._turns.waiting and self._loop is not None and not self._has_timer:
+            self._has_timer = True
+            self._loop.call_soon_threadsafe(self._loop.call_later, _RETRY_SECONDS, self._run, self._end_timer)
+
+    def _end_timer(self) -> None:
+        self._has_timer = False
+        self._resume()
+
+    def _request(self, load: Incoming) -> None:
+        """Request the next batches of blocks that the prefill ranks can supply, for as long as it is the load's turn."""
         plan = load.plan
-        while plan and not plan.is_spent and load.error is None and len(load.segments) < MAX_CREDITS:
-            if (credit := plan.take(load.promised, self._memory.count_receivable())) is None:
+        turn = load.turn
+        lacks_room = False
+        if turn is not None:
+            self._turns.waiting.pop(turn, None)
+        while plan and not plan.is_spent and load.error is None:
+            max_part = self._choose_part(load)
+            num_slots = min(max_part, self._memory.max_blocks or max_part)
+            if lacks_room := self._lacks_room(load, num_slots):
                 break
-            if load.allows_offset:
-                credit = credit.with_offset()
-            segment = _Segment(load, credit, load.num_credits)
-            load.segments.add(segment)
-            load.num_credits += 1
-            if credit.sources[0][1].action is m.Action.FINISH:
-                segment.fill = new_key()
-                self._fills[segment.fill] = segment
-                self._outbox.post(m.Fill(segment.fill, credit.sources))
-            else:
-                on_granted = partial(self._run, self._fill, segment)
-                segment.lease = self._memory.lease(Purpose.RECEIVE, credit.cargo, credit.num_slots, on_granted)
+            if turn is not None and not self._turns.admit(turn, num_slots * self._block_bytes, self._now()):
+                break
+            if (credit := self._take_credit(plan, load.promised, max_part)) is None:
+                break
+            self._open_segment(load, credit.with_offset() if load.allows_offset else credit)
+        if turn is not None:
+            self._note_waits(load, turn, lacks_room=lacks_room)
+
+    def _choose_part(self, load: Incoming) -> int:
+        """Return the most blocks to request at once. A request cannot be taken back if a shorter load arrives."""
+        if load.turn is None or not isinstance(load.plan, BlockCredits):
+            return m.MAX_BLOCKS
+        num_blocks = max(1, self._turns.choose_part_bytes(load.turn.peer) // self._block_bytes)
+        if not load.segments and load.plan.num_left <= MAX_CREDITS * num_blocks:
+            return load.plan.num_left
+        # Equal parts that start together also end together, and would leave the link idle until the next ones arrive.
+        return max(1, num_blocks * (len(load.segments) + 1) // MAX_CREDITS)
+
+    def _lacks_room(self, load: Incoming, num_slots: int) -> bool:
+        """Return whether a load must end a segment first. Only one without any queues for slots, so that queue stays short."""
+        if not load.segments:
+            return False
+        lacks_slots = self._memory.max_blocks > 0 and self._memory.count_receivable() < num_slots
+        return lacks_slots or len(load.segments) >= MAX_CREDITS
+
+    def _take_credit(self, plan: Credits, promised: tuple[int, ...] | None, max_part: int) -> Credit | None:
+        num_receivable = self._memory.count_receivable()
+        if isinstance(plan, BlockCredits):
+            return plan.take(promised, num_receivable, max_part)
+        return plan.take(promised, num_receivable)
+
+    def _open_segment(self, load: Incoming, credit: Credit) -> None:
+        segment = _Segment(load, credit, load.num_credits)
+        load.segments.add(segment)
+        load.num_credits += 1
+        if credit.sources[0][1].action is m.Action.FINISH:
+            segment.fill = new_key()
+            self._fills[segment.fill] = segment
+            self._outbox.post(m.Fill(segment.fill, credit.sources))
+            return
+        on_granted = partial(self._run, self._fill, segment)
+        segment.lease = self._memory.lease(Purpose.RECEIVE, credit.cargo, credit.num_slots, on_granted)
+        if load.turn is not None:
+            segment.is_owed = load.turn.is_owed
+            if segment.lease.slots:
+                self._begin_part(segment, load.turn)
+
+    def _note_waits(self, load: Incoming, turn: Turn[Incoming], *, lacks_room: bool) -> None:
+        now = self._now()
+        awaits_slots = any(segment.lease.num_slots and not segment.lease.slots for segment in load.segments)
+        self._turns.set_backlogged(turn, lacks_room or awaits_slots, now)
+        is_waiting = awaits_slots or turn in self._turns.waiting
+        if is_waiting and load.promised is None and not turn.bytes_in_flight:
+            load.idle_since = min(load.idle_since, now)
+
+    def _begin_part(self, segment: _Segment, turn: Turn[Incoming]) -> None:
+        segment.part_bytes = segment.credit.num_slots * self._block_bytes
+        self._turns.begin_part(turn, segment.part_bytes, self._now())
+
+    def _end_part(self, segment: _Segment, answer: m.Answer | None = None) -> None:
+        load = segment.load
+        now = self._now()
+        if load.turn is not None and segment.part_bytes:
+            self._turns.end_part(load.turn, segment.part_bytes, now)
+            segment.part_bytes = 0
+        if load.demand is not None and answer is not None and answer.reports:
+            # The senders' times leave out their waits, but can include earlier segments.
+            reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
+            seconds = min(reported, now - segment.posted_at)
+            self._turns.measure(load.demand.peer, segment.credit.num_slots * self._block_bytes, seconds, now)
+
+    def _stamp_requests(self, segment: _Segment, turn: Turn[Incoming]) -> Sources:
+        """Return a segment's requests with the load's place in the order, and with the wait that ends now."""
+        load = segment.load
+        waited = max(0.0, segment.posted_at - load.idle_since)
+        load.idle_since = math.inf
+        stamp = partial(replace, load_tokens=turn.num_tokens, is_owed=segment.is_owed, queue_seconds=waited)
+        return tuple([(address, stamp(request)) for address, request in segment.credit.sources])
+
+    def _end_if_over(self, load: Incoming) -> None:
+        plan = load.plan
         if load.error is None:
             is_over = not load.segments and (plan.is_spent if plan else not load.watch)
         else:
@@ -210,6 +355,9 @@ class Receiver:
         if is_over and not load.has_ended:
             load.has_ended = True
             self._loads.pop(load, None)
+            for segment in load.segments:
+                self._end_part(segment)
+            load.turn = None  # It refers back to the load.
             load.on_end(load)
 
     def _fill(self, segment: _Segment) -> None:
@@ -233,9 +381,14 @@ class Receiver:
         segment.fill = new_key()
         self._fills[segment.fill] = segment
         reports_grant = load.on_opened is not None
+        segment.posted_at = self._now()
+        sources = credit.sources if load.turn is None else self._stamp_requests(segment, load.turn)
         self._outbox.post(
-            m.Fill(segment.fill, credit.sources, wanted, num_bytes, is_first, reports_grant, reports_progress=credit.has_segments)
+            m.Fill(segment.fill, sources, wanted, num_bytes, is_first, reports_grant, reports_progress=credit.has_segments)
         )
+        if load.turn is not None and not segment.part_bytes:  # It has waited for its slots.
+            self._begin_part(segment, load.turn)
+            self._advance(load)
 
     def _upload(self, segment: _Segment, end: int) -> None:
         """Start copying a batch's received staging slots to the GPU, from where the previous call stopped up to index ``end``.
@@ -275,6 +428,8 @@ class Receiver:
     def _finish_if_idle(self, segment: _Segment) -> None:
         if not (segment.fill or segment.uploads) and segment in segment.load.segments:
             segment.load.segments.remove(segment)
+            if segment.part_bytes:
+                self._end_part(segment)
             self._memory.release(segment.lease)
 
 

@@ -59,6 +59,7 @@ class _Staging(Struct, eq=False):
     chunk: object = None
     copies: Copies = field(default_factory=list)
     is_wanted: bool = True
+    has_waited: bool = False
 
 
 class Outgoing(Struct, eq=False):
@@ -279,6 +280,7 @@ class Sender:
                 staging = out.jobs[message.job] = _Staging()
                 on_granted = partial(self._run, self._stage, out, staging, message)
                 staging.lease = self._memory.lease(Purpose.SEND, (), sum(end - first for first, end in message.runs), on_granted)
+                staging.has_waited = not staging.lease.slots
             case m.Watched():
                 out.is_watched = True
                 if message.is_direct is not None:
@@ -320,7 +322,7 @@ class Sender:
             self.withdraw(out, error)
             return
         after = join_events([part.after for part in parts if part.after is not None and not order.is_computed])
-        self._download(out, staging, payload, after, m.Staged(order.job, staging.lease.slots))
+        self._download(out, staging, payload, after, m.Staged(order.job, staging.lease.slots, staging.has_waited))
 
     def _download(self, out: Outgoing, staging: _Staging, payload: Payload, after: DeviceEvent | None, ready: _Ready) -> None:
         """Start a copy from the device to staging slots, and post the message ``ready`` to the sidecar when it has ended."""

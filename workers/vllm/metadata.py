@@ -163,6 +163,7 @@ class Load:
         overlaps_step: Whether the load may start while the previous step still runs, because no queued kernel uses its blocks.
         needs_checksums: Whether the rank must also fetch the prefill instance's checksums, with which vLLM verifies the KV.
         block_tokens: The block size of each group with full attention, and 0 for the others.
+        namespace: The request's cache salt, which names its tenant.
     """
 
     request: RequestId
@@ -177,6 +178,7 @@ class Load:
     overlaps_step: bool = False
     needs_checksums: bool = False
     block_tokens: tuple[int, ...] = ()
+    namespace: Namespace = NO_NAMESPACE
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.common.protocol.withdrawals import extend_weights
 from kvferry.errors import InvalidRequestError
+from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.vllm.cache.groups import Groups, order_blocks
@@ -355,6 +356,7 @@ class SchedulerSide:
             ends=ends,
             block_tokens=tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members),
             needs_checksums=self._has_checksums and lacks_checksums(request),
+            namespace=Namespace(request.cache_salt or ""),
         )
         self._loads.append(planned)
         if num_provisional := self._groups.count_provisional():

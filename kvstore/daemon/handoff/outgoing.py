@@ -86,10 +86,12 @@ def log_handoff(first: HandoffReport, error: KvferryError | None, *others: Hando
     nbytes = first.bytes
     seconds = first.transfer_seconds
     tail = first.tail_seconds
+    queued = first.queue_seconds
     for report in others:
         nbytes = nbytes + report.bytes
         seconds = max(seconds, report.transfer_seconds)
         tail = max(tail, report.tail_seconds)
+        queued = max(queued, report.queue_seconds)
     incomplete = "cancelled" if isinstance(error, CancelledByCallerError) else "failed"
     fields = logs.shown(
         request=first.request,
@@ -101,6 +103,7 @@ def log_handoff(first: HandoffReport, error: KvferryError | None, *others: Hando
         bytes=nbytes,
         rate=f"{nbytes / seconds / 1e9 if seconds > 0 else 0:.2f}GB/s",
         tail=f"{tail * 1e3:.1f}ms",
+        queued=f"{queued * 1e3:.1f}ms" if queued else None,
         error=error,
     )
     log.log(logging.INFO if isinstance(error, CancelledByCallerError | None) else logging.WARNING, "hand-off %s", fields)

@@ -108,6 +108,8 @@ class Outcomes:
             raise StaleGrantError(f"no hand-off of {name} is known", why="it was declined, not requested yet, or is too old")
         reports: list[HandoffReport] = []
         seconds: defaultdict[_Key, float] = defaultdict(float)
+        waits: defaultdict[_Key, float] = defaultdict(float)
+        tails: defaultdict[_Key, float] = defaultdict(float)
         for key in list(answers):
             while (answer := answers[key]) is None:  # noqa: ASYNC110 - a wake-up would cost every hand-off
                 await asyncio.sleep(_POLL_SECONDS)
@@ -115,11 +117,17 @@ class Outcomes:
                 raise type(error)(error.what, where=error.where, why=error.why, hint=error.hint)
             reports += answer.reports
             # A rank sends its batches of blocks one after another, so their times add up. Different ranks send concurrently.
-            seconds[key[:3]] += sum(each.transfer_seconds for each in answer.reports)
+            ranks = key[:3]
+            seconds[ranks] += sum(each.transfer_seconds for each in answer.reports)
+            waits[ranks] += sum(each.queue_seconds for each in answer.reports)
+            tails[ranks] = max([tails[ranks], *(each.tail_seconds for each in answer.reports)])
+        last = max(waits, key=lambda ranks: waits[ranks] + tails[ranks])
         return replace(
             max(reports, key=lambda report: report.transfer_seconds),
             request=name,
             transfer_seconds=max(seconds.values()),
+            tail_seconds=tails[last],
+            queue_seconds=waits[last],
             bytes=sum(each.bytes for each in reports),
             pages=sum(each.pages for each in reports),
         )

@@ -58,7 +58,14 @@ CASES = {
 @pytest.mark.parametrize(("engine", "calls", "expected"), CASES.values(), ids=CASES)
 def test_ttft_stages_follow_the_critical_path(engine, calls, expected):
     stages = split(engine, [("lookup", 1, 3, 0), *calls], 100, transfer=(9, 4))
+    assert stages.pop(TtftStage.LINK_QUEUE) == 0
     assert tuple(stages.values()) == (1, 2, 7, *expected)
+
+
+@pytest.mark.parametrize(("engine", "prefill_end", "decode_start"), [(VLLM, 5, 0), (VLLM, 5, 5), (SGLANG, 99, 0)])
+def test_wait_for_other_handoffs_is_a_stage_of_its_own(engine, prefill_end, decode_start):
+    stages = split(engine, [("prefill", 0, prefill_end, 0), ("decode", decode_start, 200, 0)], 100, transfer=(2, 2, "", 92))
+    assert {stage: each for stage, each in stages.items() if each} == {"prefill": 5, "link_queue": 92, "transfer": 2, "decode": 1}
 
 
 def test_ttft_stages_sum_to_the_ttft_even_if_instances_report_invalid_timings(run_seed):

@@ -17,7 +17,7 @@ def main():
     parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
-    parser.add_argument("--scenario", choices=SCENARIOS, default="random", help="the plans to draw from")
+    parser.add_argument("--scenario", choices=SCENARIOS, default="mixed", help="the plans to draw from")
     parser.add_argument("--plant", choices=PLANTED, help="plant this bug")
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)

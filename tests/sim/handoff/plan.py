@@ -116,6 +116,13 @@ class Outages:
 
 
 @dataclass(frozen=True)
+class Prompt:
+    arrival: float
+    num_tokens: int
+    pair: tuple[int, int]
+
+
+@dataclass(frozen=True)
 class Plan:
     """One run. ``num_heads`` is 0 for MLA, and ``windows`` has the sliding window of each KV cache group."""
 
@@ -135,6 +142,9 @@ class Plan:
     outages: Outages = Outages()
     network: Faults = NONE
     size_classes: tuple[int, ...] = ()  # With those of the product, these tiny loads are not timed.
+    part_bytes: int = 0  # With the product's minimum, these tiny loads are not split, and seldom wait for their turn.
+    prompts: tuple[Prompt, ...] = ()  # If set, these are the requests, and they compete for a full link.
+    slow_engine: int | None = None
 
     @property
     def is_healthy(self):
@@ -194,6 +204,7 @@ def draw_plan(seed):
         arrival_seconds=random.choice((0.0, 0.1, 0.5)),
         early=random.choice((0.0, 0.5, 1.0, 1.0)),
         verify=verify,
+        part_bytes=Random(f"parts {seed}").choice((0, 0, 64, 256)),
     )
 
     def draw(*maxima):

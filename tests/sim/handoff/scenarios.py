@@ -7,6 +7,7 @@ from random import Random
 
 from kvferry.types import DevicePath
 from tests.sim.faults import Faults
+from tests.sim.handoff.full_link import draw_full_link_plan
 from tests.sim.handoff.plan import Direct, EngineSpec, Health, Mishaps, Outages, Plan, Reach, draw_direct_plan, draw_plan
 
 _PREFILL = EngineSpec("prefill", step_tokens=64, step_seconds=0.01)
@@ -135,7 +136,14 @@ def direct_from_released_sidecar(seed):
     return Plan(seed, _make_direct(DevicePath.AUTO, replace(_STAGED[0], reach=Reach.RELEASED)), num_requests=2)
 
 
+def draw_mixed_plan(seed):
+    """Every fifth seed checks the order of hand-offs, and the others inject faults."""
+    return draw_plan(seed) if seed % 5 else draw_full_link_plan(seed)
+
+
 SCENARIOS = {
+    "mixed": draw_mixed_plan,
+    "full_link": draw_full_link_plan,
     "random": draw_plan,
     "direct": draw_direct_plan,
     **{

@@ -20,6 +20,7 @@ from kvferry.kvstore.daemon.pools import base, store
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer import engine as transfer_engine
+from kvferry.transfer.exchange import rates, turns
 from kvferry.transfer.exchange.fills import FillTable
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello, PageState
@@ -32,12 +33,14 @@ from kvferry.workers.handoff.direct import paths, speeds
 from kvferry.workers.handoff.direct.receiver import DirectReceiver
 from kvferry.workers.vllm.handoff import loads
 from kvferry.workers.vllm.handoff.params import Source
+from tests.sim import data_net
 from tests.sim.checked_store import WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
-from tests.sim.data_net import MOST_BYTES_OF_LINK, MOST_BYTES_ON_WAY, DataNet, Violation
+from tests.sim.data_net import MOST_BYTES_OF_LINK, MOST_BYTES_ON_WAY, DataNet, SimLink, Violation
 from tests.sim.faults import NONE
 from tests.sim.handoff.clients import ClientEngine
 from tests.sim.handoff.direct import check_holds, check_path, expect_report, may_fail
+from tests.sim.handoff.full_link import FullLink
 from tests.sim.handoff.nixl import NixlReader
 from tests.sim.handoff.plan import Direct, Outages, Reach
 from tests.sim.handoff.rdma import DirectPlane, Export
@@ -83,6 +86,7 @@ class World:
         self.loop = SocketLoop(self.make_random("threads"))
         self.control = control = ControlNet(self.loop, self.make_random("control"), NONE, self.log)
         self.data = DataNet(self.loop, self.make_random("data"), NONE, control.latency, control.parted, control.at)
+        self.full_link = FullLink(self) if plan.prompts else None
         self._is_traced = is_traced
         self._disturbances = self.make_random("disturbances")
         self._tasks = []
@@ -142,6 +146,8 @@ class World:
                     Violation("a receive lease waits for a prefill step")
 
     def check_reports(self, spec, reports):
+        if self.full_link:
+            self.full_link.note_reports(reports)
         for report in reports:
             check_path(self.plan, self._find_spec(report.source), spec, report)
             if report.bytes and self._find_spec(report.source).direct is Direct.BROKEN and "GPUDirect" not in report.detail:
@@ -185,6 +191,8 @@ class World:
         seconds = _HEALTHY_SECONDS if plan.is_healthy else _FAULTY_SECONDS
         await self._wait_until(lambda: list_unfinished() or self._list_leaks(), seconds)
         self._check_slow_paths()
+        if self.full_link and all(self.outcomes.values()):
+            self.full_link.check()
         if not plan.is_healthy:
             await self._check_recovery()
 
@@ -236,9 +244,10 @@ class World:
         random = self.make_random(f"request {number}")
         name = f"r{number}"
         mishaps = {kind for kind, rate in vars(plan.mishaps).items() if random.random() < rate and not is_probe}
-        await asyncio.sleep(random.random() * plan.arrival_seconds)
-        source, target = (plan.engines[index] for index in random.choice(plan.pairs))
-        length = random.randint(*plan.prompt_tokens)
+        prompt = plan.prompts[number] if plan.prompts else None
+        await asyncio.sleep(prompt.arrival if prompt else random.random() * plan.arrival_seconds)
+        source, target = (plan.engines[index] for index in (prompt.pair if prompt else random.choice(plan.pairs)))
+        length = prompt.num_tokens if prompt else random.randint(*plan.prompt_tokens)
         is_early = plan.uses_client or random.random() < plan.early
         prefill, load = (
             Request(name, f"{name}-{side}", number + 1, length, cached, self.loop.create_future(), peer)
@@ -258,6 +267,8 @@ class World:
 
         async def send(request, delay):
             await asyncio.sleep(delay)
+            if self.full_link:
+                self.full_link.note_ready(number)
             if sides[request].process.life is Life.DEAD:
                 request.finish(False)
             else:
@@ -371,6 +382,22 @@ class World:
         self._marks.append(Marks(fd))
         return self._marks[-1]
 
+    def _list_scaled_limits(self):
+        """Return the replacements that let the tiny loads of a plan take turns."""
+        limits = []
+        if part_bytes := self.plan.part_bytes:
+            limits += [(turns, "_MIN_PART_BYTES", part_bytes), (rates, "_INITIAL_BYTES_PER_SECOND", 25 * part_bytes)]
+        if self.full_link:  # As in the product, several parts fit into the bytes that may be in flight.
+            limits += [
+                (self.loop._chance, "random", lambda: 0.5),  # No connection takes a second to open.
+                (SimLink, "_send", lambda _, write: self.full_link.send(write)),
+                (scheduler, "_MAX_BYTES_IN_FLIGHT", 4 * part_bytes),
+                (data_net, "MOST_BYTES_OF_LINK", 4 * part_bytes),
+                (transfer_engine, "_MAX_BYTES_IN_FLIGHT", 16 * part_bytes),
+                (data_net, "MOST_BYTES_ON_WAY", 16 * part_bytes),
+            ]
+        return limits
+
     @contextmanager
     def _replace_edges(self):
         def observed(handle):
@@ -429,6 +456,7 @@ class World:
                 (DirectReceiver, "_post_holds", post_holds),
                 (logger, "handlers", [handler]),
                 (logger, "propagate", False),
+                *self._list_scaled_limits(),
             ):
                 stack.enter_context(mock.patch.object(target, name, replacement))
             stack.callback(logger.setLevel, logger.level)

@@ -12,7 +12,7 @@ from kvferry.router.admin.service import Reply
 from kvferry.router.request.ttft import TtftStage
 from tests.system.e2e.cluster_process import wait_until
 
-MILLISECONDS = dict(zip(TtftStage, (4, 6, 10, 20, 300, 150, 30, 40), strict=True))
+MILLISECONDS = dict(zip(TtftStage, (4, 6, 10, 20, 300, 130, 20, 30, 40), strict=True))
 _COUNT_PIXELS = """(figure) => {
   const canvas = figure.querySelector("canvas");
   const data = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data;

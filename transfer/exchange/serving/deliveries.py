@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from kvferry.errors import (
     CancelledByCallerError,
@@ -10,7 +11,7 @@ from kvferry.errors import (
     KvferryError,
     StaleGrantError,
 )
-from kvferry.handoff import Ticket
+from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.direct import (
@@ -25,6 +26,7 @@ from kvferry.transfer.exchange.sends import (
 from kvferry.transfer.exchange.serving.book import OfferBook
 from kvferry.transfer.exchange.serving.completion import count_blocks, find_share
 from kvferry.transfer.exchange.serving.pushes import Pushes
+from kvferry.transfer.exchange.serving.queue import SendQueue
 from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
 from kvferry.transfer.exchange.serving.reporting import DeviceFailures, Reporter
 from kvferry.transfer.exchange.serving.requests import OpenRequests
@@ -37,6 +39,7 @@ from kvferry.transfer.exchange.serving.suppliers import (
 )
 from kvferry.transfer.exchange.serving.watches import allows_offset
 from kvferry.transfer.exchange.sources import remove_run
+from kvferry.transfer.exchange.tally import Tally
 from kvferry.types import DevicePath
 
 
@@ -52,6 +55,7 @@ class Deliveries:
         exposed: Mapping[int, m.Exposed],
         book: OfferBook,
         requests: OpenRequests,
+        queue: SendQueue,
         staging: StagingJobs,
         reporter: Reporter,
         device_failures: DeviceFailures,
@@ -62,6 +66,7 @@ class Deliveries:
         self._exposed = exposed
         self._book = book
         self._requests = requests
+        self._queue = queue
         self._staging = staging
         self._reporter = reporter
         self._device_failures = device_failures
@@ -81,11 +86,23 @@ class Deliveries:
         self._groups = GroupSupplier(exposed=exposed, book=book, pushes=pushes)
 
     def advance(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
-        """Confirm a request that has all its KV, or have its supplier start on the next part."""
-        request = send.request
+        """Confirm a request that has all its KV, or have its supplier start on the next part if it is its turn."""
         if send.cursor >= ticket.grant.tokens:
             self._confirm(send, offer, ticket)
-        elif request.view:
+        elif self._queue.admit(send, offer, ticket):
+            self._supply(send, offer, ticket)
+            if send.state in (SendState.PUSHING, SendState.STAGING):
+                self._queue.begin_part(send)
+
+    def resume(self, *, checks_deadlines: bool) -> None:
+        """Advance the requests whose turn has come."""
+        for send in self._queue.iterate_held(includes_all=checks_deadlines):
+            if send.state is SendState.MATCHED and send.offer and send.ticket:
+                self.advance(send, send.offer, send.ticket)
+
+    def _supply(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
+        request = send.request
+        if request.view:
             self._groups.advance(send, offer, ticket)
         elif request.path is not DevicePath.STAGED:
             self._resident.advance(send, offer, ticket)
@@ -98,6 +115,8 @@ class Deliveries:
         if (send := self._staging.take_finished(event.job)) is None:
             return
         assert send.offer and send.ticket  # noqa: S101, PT018 - only a matched request for KV has a job
+        if event.has_waited and send.state is SendState.STAGING:
+            self._queue.note_wait_for_slots(send, send.offer, send.ticket)
         supplier = self._pieces if send.request.pieces else self._blocks
         supplier.take_staged(send, send.offer, send.ticket, event)
 
@@ -106,7 +125,9 @@ class Deliveries:
         offer = send.offer
         ticket = send.ticket
         assert offer and ticket and send.tally  # noqa: S101, PT018 - only a matched request for KV has a push
-        send.tally.end(event.report, self._outbox.now)
+        self._queue.end_part(send, None if event.error else event.report)
+        report = event.report and self._time_part(send, offer, send.tally, event.report)
+        send.tally.end(report, self._outbox.now)
         has_stalled = send.push_deadline <= self._outbox.now
         self._requests.end_push(send)
         if send.state is SendState.GONE:  # It had failed, and only waited for its transfer.
@@ -114,12 +135,21 @@ class Deliveries:
             self._book.release_if_idle(offer)
         elif event.error is not None:
             self._handle_failure(send, offer, ticket, event.error)
-        elif event.report is None:
+        elif report is None:
             self._book.close(offer, InternalError("a transfer ended without a report", where=WHERE))
         else:
-            send.reports.append(event.report)
+            send.reports.append(report)
             self._note_delivered(send, offer, ticket)
             self._continue(send, offer, ticket)
+
+    def _time_part(self, send: SendRecord, offer: OfferRecord, tally: Tally, report: HandoffReport) -> HandoffReport:
+        """Return a transfer's report with the times that it adds to its hand-off, whose segments overlap on the link."""
+        if send.request.num_segments > 1 and not send.request.view:
+            report = tally.remove_overlap(report, offer.computed_at, self._outbox.now)
+        if send.queue_seconds:
+            report = replace(report, queue_seconds=send.queue_seconds)
+            send.queue_seconds = 0.0
+        return report
 
     def _note_delivered(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
         if self._can_stage:

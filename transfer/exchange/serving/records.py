@@ -23,6 +23,7 @@ from kvferry.transfer.exchange.sends import (
 )
 from kvferry.transfer.exchange.serving.completion import NOTHING, Share
 from kvferry.transfer.exchange.tally import Tally
+from kvferry.transfer.exchange.turns import Turn
 from kvferry.types import NodeAddress
 
 _NO_READING = Reading(0, (), ())
@@ -48,6 +49,7 @@ class OfferRecord(Struct, eq=False):
     requested: set[tuple[int, int]] = field(default_factory=set)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
     reports: list[HandoffReport] = field(default_factory=list)
+    turns: dict[object, Turn[Waiters]] = field(default_factory=dict)
     num_layers: int = 0
     metadata: bytes = b""
     served: Share = NOTHING
@@ -60,6 +62,13 @@ class OfferRecord(Struct, eq=False):
     is_closed: bool = False
     is_aborted: bool = False
     error: KvferryError | None = None
+
+
+class Waiters(Struct):
+    """One decode rank's requests for an offer that wait for their turn, and since when."""
+
+    sends: dict[SendRecord, None] = field(default_factory=dict)
+    since: float = inf
 
 
 class Ahead(Struct):
@@ -79,6 +88,7 @@ class SendRecord(Struct, eq=False):
         credited: Used if this request only subscribes to the prefill's progress (WATCH). It has the token ranges whose KV the
             decode rank has since asked for in other requests.
         unsent: For a GPU-to-GPU request, which may be served out of order, the token ranges that have not been delivered.
+        queue_seconds: The time that it has waited for its turn, on either side, and that no report includes yet.
     """
 
     action: Wait
@@ -99,6 +109,9 @@ class SendRecord(Struct, eq=False):
     runs: list[Run] = field(default_factory=list)
     job: int = 0
     ahead: Ahead | None = None
+    turn: Turn[Waiters] | None = None
+    part_bytes: int = 0
+    queue_seconds: float = 0.0
     tally: Tally | None = None
     reports: list[HandoffReport] = field(default_factory=list)
     error: KvferryError | None = None

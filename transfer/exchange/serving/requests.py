@@ -20,6 +20,7 @@ from kvferry.transfer.exchange.sends import (
     SendEvent,
     SendState,
 )
+from kvferry.transfer.exchange.serving.queue import SendQueue
 from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord
 from kvferry.transfer.exchange.serving.staging import StagingJobs
 from kvferry.transfer.invariants import hold_true
@@ -36,11 +37,12 @@ class OpenRequests:
         waiting: Those without an offer, by name and call.
     """
 
-    def __init__(self, outbox: Outbox, staging: StagingJobs) -> None:
+    def __init__(self, outbox: Outbox, staging: StagingJobs, send_queue: SendQueue) -> None:
         self.by_call: dict[int, SendRecord] = {}
         self.waiting: dict[RequestId, dict[int, SendRecord]] = {}
         self._outbox = outbox
         self._staging = staging
+        self._send_queue = send_queue
 
     def list_waiting(self, name: RequestId) -> list[SendRecord]:
         return list(self.waiting.get(name, {}).values())
@@ -52,6 +54,7 @@ class OpenRequests:
         """Add a request, which the caller must then queue, join with its offer or fail."""
         request = action.request
         send = SendRecord(action, action.call, request, ticket, deadline=self._outbox.now + request.seconds)
+        send.queue_seconds = request.queue_seconds
         self.by_call[send.call] = send
         return send
 
@@ -104,6 +107,7 @@ class OpenRequests:
         send.state = target
         if target is SendState.GONE:
             del self.by_call[send.call]
+            self._send_queue.remove(send)
             if send.offer is not None:
                 if send.ahead is not None:
                     self._staging.release(send.offer, send.ahead.job)
@@ -116,6 +120,7 @@ class OpenRequests:
             is_staging = send.state is SendState.STAGING
             hold_true(is_staging == self._staging.is_awaited(send.job), "only a staging request awaits slots")
         hold_true(len(self.by_call) <= MAX_REQUESTS, "requests are bounded")
+        hold_true(bool(self.by_call) or self._send_queue.turns.is_empty, "only open requests have turns")
 
     def _unstage(self, send: SendRecord) -> None:
         if send.job and send.offer is not None:

@@ -37,7 +37,7 @@ from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
 from kvferry.workers.handoff.memory import Payload
-from kvferry.workers.handoff.receiver import Incoming, to_watches
+from kvferry.workers.handoff.receiver import Demand, Incoming, to_watches
 from kvferry.workers.handoff.sender import Outgoing, join_events, new_key
 from kvferry.workers.session.tasks import await_or_stop
 
@@ -372,6 +372,9 @@ class IncomingHandoff(_Handoff):
         self.uses_blocks = plan is not None
         name = RequestId(f"{watched[0][1].name}#{new_key()}")
         self._load = Incoming(name, plan, watched, after, self._end, checks_size=True, on_held=self._report, is_staged=is_staged)
+        if plan is not None:
+            address, request = watched[0]
+            self._load.demand = Demand(request, (address, request.local_rank), request.num_blocks)
         self._ended: Future[None] = Future()
         super().__init__(session, what, timeout)
         session.engine.run(session.engine.receiver.load, self._load)

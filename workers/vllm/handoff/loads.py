@@ -23,7 +23,7 @@ from kvferry.transfer.exchange.reading import WHERE, is_withdrawal
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
-from kvferry.workers.handoff.receiver import Incoming, to_watches
+from kvferry.workers.handoff.receiver import Demand, Incoming, to_watches
 from kvferry.workers.handoff.routes import Routes, plan_routes
 from kvferry.workers.vllm.handoff.checksums import explain_missing_checksums, request_checksums
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
@@ -214,15 +214,19 @@ class Loads:
     ) -> None:
         load = loading.load
         source = loading.load.source
-        is_watched = source.early and self._cache is not None
+        is_staged = self._cache is not None
+        is_watched = source.early and (is_staged or not load.in_step)
         request = Request(
             source.name,
             dp_rank=source.dp_rank or 0,
             early=source.early,
             digest=load.digest,
-            seconds=CONCURRENT_SECONDS if source.early and not is_watched else self._runtime.load_seconds,
+            seconds=CONCURRENT_SECONDS if source.early and not is_staged else self._runtime.load_seconds,
             trace=loading.span.headers if loading.span else None,
         )
+        num_missing = len(load.blocks) - load.cached_tokens // self._layout.block_tokens
+        # A load for which the running step waits cannot wait for others.
+        demand = None if load.in_step else Demand(request, (source.addresses, source.dp_rank), num_missing, load.namespace)
         parts = []
         try:
             names = self._shards.names(RequestId(load.request[-_MAX_REQUEST_ID:]))
@@ -231,7 +235,7 @@ class Loads:
                 on_opened = None if loading.prefix is None else partial(loading.prefix.follow, self._runtime, load.request)
                 on_end = partial(self._end_part, loading)
                 on_held = partial(self._hold, loading)
-                parts.append(Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held))
+                parts.append(Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held, demand=demand))
         except Exception as error:  # noqa: BLE001 - vLLM waits for a result, whatever the failure
             loading.error = error
         self._engine.run(self._begin, loading, parts)

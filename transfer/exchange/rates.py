@@ -1,0 +1,134 @@
+"""Estimates how fast a rank's link is, and how much of it each peer can fill. Pure (no I/O).
+
+The estimates come from the hand-offs themselves. If the link's capacity is overestimated, more peers are served at once, which
+costs order but no throughput. Regular probes, which serve more peers than seem to fill the link, correct an underestimate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Hashable
+from itertools import islice
+from typing import TypeAlias
+
+from msgspec import Struct, field
+
+_INITIAL_BYTES_PER_SECOND = 100e6
+_NUM_RECENT = 12
+_NUM_KEPT = 256
+# Below this fraction of its capacity, a link has room, so its peers are as fast as they can be.
+_FULL = 0.8
+# Peers are served until their limits add up to this multiple of the capacity.
+_USUAL_LOAD = 0.95
+_PROBING_LOAD = 1.5
+# These count only the time in which the link is busy.
+_PROBE_SECONDS = 0.4
+_PAUSE_SECONDS = 4.0
+# A probe that raises the capacity by this factor is followed by another.
+_MIN_GROWTH = 1.15
+# A full link hides whether a slow peer has recovered, so each transfer raises that peer's limit by this factor.
+_RECOVERY = 1.01
+_MAX_PEERS = 1024
+
+_Samples: TypeAlias = deque[tuple[float, float, int]]
+"""The start, end and bytes of transfers, with the last to end first."""
+
+
+class _Peer(Struct):
+    samples: _Samples = field(default_factory=lambda: deque(maxlen=_NUM_RECENT))
+    rate: float = 0.0
+    limit: float = math.inf
+
+
+class Rates:
+    """The rates of one direction of a rank's link, in bytes per second."""
+
+    def __init__(self) -> None:
+        self._capacity = _INITIAL_BYTES_PER_SECOND  # The best rate of this phase and the last. A phase is a probe or a pause.
+        self._best = 0.0
+        self._previous_best = 0.0
+        self._is_probing = False
+        self._phase_seconds_left = _PROBE_SECONDS
+        self._samples: _Samples = deque(maxlen=_NUM_KEPT)
+        self._bytes_in_flight = deque[int](maxlen=_NUM_RECENT + 1)
+        self._peers: dict[Hashable, _Peer] = {}
+
+    def is_filled_by(self, peers: list[Hashable]) -> bool:
+        load = sum(map(self.get_limit, peers)) / self._capacity
+        return load >= (_PROBING_LOAD if self._is_probing else _USUAL_LOAD)
+
+    def get_rate(self, peer: Hashable) -> float:
+        """Return the rate that a peer has recently had."""
+        known = self._peers.get(peer)
+        return known.rate if known else self._capacity
+
+    def get_limit(self, peer: Hashable) -> float:
+        """Return the rate that a peer would have if it had the link to itself."""
+        known = self._peers.get(peer)
+        return min(known.limit, self._capacity) if known else self._capacity
+
+    def get_last_delivery(self, peer: Hashable) -> float:
+        known = self._peers.get(peer)
+        return known.samples[0][1] if known else -math.inf
+
+    def add(self, peer: Hashable, start: float, end: float, num_bytes: int, bytes_in_flight: int) -> None:
+        """Record a transfer that has just ended, and the bytes of all that have not. Its size and duration must be positive."""
+        self._bytes_in_flight.append(bytes_in_flight)
+        known = self._peers.pop(peer, None) or _Peer()
+        self._peers[peer] = known
+        if len(self._peers) > _MAX_PEERS:
+            del self._peers[next(iter(self._peers))]
+        last_end = self._samples[0][1] if self._samples else start
+        self._samples.appendleft((start, end, num_bytes))
+        known.samples.appendleft((start, end, num_bytes))
+        known.rate = _measure_recent(known.samples, -math.inf)
+        self._best = max(self._best, known.rate, self._measure_before(start))
+        self._capacity = max(self._best, self._previous_best)
+        known.limit = known.rate if self._has_room() else max(known.limit * _RECOVERY, known.rate)
+        self._phase_seconds_left -= end - max(start, last_end)
+        if self._phase_seconds_left <= 0:
+            self._end_phase(end)
+
+    def _measure_before(self, end: float) -> float:
+        """Return the link's rate shortly before ``end``. Later transfers are still in flight, so their rates are unknown."""
+        start = end - _PROBE_SECONDS / 2
+        num_bytes = 0.0
+        for first, last, size in self._samples:
+            if last <= start:
+                break
+            if first < end:
+                num_bytes += size * (min(last, end) - max(first, start)) / (last - first)
+        return num_bytes / (end - start)
+
+    def _has_room(self) -> bool:
+        if len(self._peers) == 1 or len(self._samples) <= _NUM_RECENT:
+            return False
+        # When transfers are added, they take bandwidth for a while before any of them ends.
+        unfinished = self._bytes_in_flight[-1] - min(self._bytes_in_flight)
+        return _measure_recent(self._samples, self._samples[_NUM_RECENT][1], unfinished) < _FULL * self._capacity
+
+    def _end_phase(self, now: float) -> None:
+        has_grown = self._is_probing and self._best >= _MIN_GROWTH * self._previous_best
+        if has_grown:  # The peers that seemed to fill the link did not.
+            for peer, known in self._peers.items():
+                if now - self.get_last_delivery(peer) < _PROBE_SECONDS:
+                    known.limit = max(known.rate, min(known.limit, self._previous_best))
+        self._previous_best = self._capacity if self._is_probing else self._best
+        self._best = 0.0
+        self._is_probing = has_grown or not self._is_probing
+        self._phase_seconds_left = _PROBE_SECONDS if self._is_probing else _PAUSE_SECONDS
+
+
+def _measure_recent(samples: _Samples, since: float, extra_bytes: int = 0) -> float:
+    """Return the bytes of the last transfers, divided by the time after ``since`` in which any of them ran."""
+    num_bytes = extra_bytes
+    seconds = 0.0
+    counted_from = math.inf
+    for first, last, size in islice(samples, _NUM_RECENT):
+        num_bytes += size
+        start = max(first, since)
+        if start < counted_from:
+            seconds += min(last, counted_from) - start
+            counted_from = start
+    return num_bytes / seconds if seconds > 0 else math.inf

@@ -1,0 +1,194 @@
+"""Decides which of a rank's hand-offs may use its link now. Pure (no I/O).
+
+Hand-offs that share a full link equally all end late. So they take turns, the shortest first, and otherwise in the order of their
+arrival. Neither depends on a clock or on progress, so the ranks of a request agree without exchanging a message.
+
+A hand-off waits only while others of its tenant that precede it keep the link full. Those never wait for it, so turns cannot
+deadlock. Tenants do not wait for each other here, because the link's fair queue divides the bandwidth among them.
+
+A decode rank applies this to its requests, and a prefill sidecar to its transfers. Each of those is a *part* of a hand-off.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Iterator
+from itertools import count
+from operator import attrgetter
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from kvferry.keys import Namespace, get_tenant
+from kvferry.transfer.exchange.rates import Rates
+
+T = TypeVar("T")
+
+# Shorter parts would let a short hand-off start sooner, but each costs both sidecars CPU time.
+_PART_SECONDS = 0.03
+_MIN_PART_BYTES = 1 << 20
+# Less than this fraction of a part does not keep the link busy until another hand-off has started.
+_MIN_BACKLOG = 0.5
+# The oldest waiting hand-off sends one byte for this many that overtake it.
+_MAX_OVERTAKING = 15
+# A hand-off is overdue if it has made no progress for this multiple of the time that its peer's bytes in flight should take.
+_OVERDUE = 2.0
+
+_by_place = attrgetter("num_tokens", "number")
+
+
+class Turn(Struct, Generic[T], eq=False):
+    """The place of a hand-off with one peer.
+
+    Attributes:
+        name: Turns with the same name belong to one request, and do not wait for each other.
+        num_tokens: The size of the whole hand-off.
+        max_silence: After this many seconds without progress, it no longer keeps others waiting.
+        is_backlogged: Whether it has more to send as soon as one of its parts ends or it gets staging slots.
+        is_owed: Whether its last admission was out of order, so that it does not starve.
+    """
+
+    owner: T
+    name: str
+    peer: Hashable
+    tenant: Namespace
+    num_tokens: int
+    number: int
+    max_silence: float
+    bytes_in_flight: int = 0
+    overtaken_bytes: int = 0
+    progressed_at: float = 0.0
+    is_backlogged: bool = False
+    is_owed: bool = False
+
+
+class Turns(Generic[T]):
+    """The turns on one direction of a rank's link.
+
+    Args:
+        max_parts_ahead: A hand-off waits if its own peer has this many full parts of preceding hand-offs in flight.
+
+    Attributes:
+        waiting: The turns that :meth:`admit` has last refused. Retry them after a part has ended, and a few times per second.
+    """
+
+    def __init__(self, max_parts_ahead: float = _MIN_BACKLOG) -> None:
+        self.waiting: dict[Turn[T], None] = {}
+        self._active: dict[Turn[T], None] = {}
+        self._max_parts_ahead = max_parts_ahead
+        self._numbers = count()
+        self._rates = Rates()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.waiting or self._active)
+
+    def create(self, owner: T, name: str, peer: Hashable, namespace: Namespace, num_tokens: int, max_silence: float) -> Turn[T]:
+        """Return the turn of a hand-off that has just arrived."""
+        return Turn(owner, name, peer, namespace and get_tenant(namespace), num_tokens, next(self._numbers), max_silence)
+
+    def choose_part_bytes(self, peer: Hashable) -> int:
+        return max(_MIN_PART_BYTES, int(self._rates.get_rate(peer) * _PART_SECONDS))
+
+    def admit(self, turn: Turn[T], num_bytes: int, now: float) -> bool:
+        """Return whether a hand-off may start a part of about ``num_bytes``. Otherwise it is now waiting."""
+        is_behind = bool(self._active) and self._is_behind(turn, now)
+        turn.is_owed = is_behind and turn.overtaken_bytes >= _MAX_OVERTAKING * num_bytes
+        if is_behind and not turn.is_owed:
+            self.waiting[turn] = None
+            return False
+        turn.overtaken_bytes = 0
+        self.waiting.pop(turn, None)
+        return True
+
+    def iterate_waiting(self) -> Iterator[Turn[T]]:
+        """Yield the waiting turns in order, for the caller to retry. Those behind one that still waits are skipped."""
+        refused = set()
+        for turn in sorted(self.waiting, key=_by_place):
+            queue = turn.tenant, turn.peer
+            if turn in self.waiting and (turn.overtaken_bytes or queue not in refused):
+                yield turn
+                if turn in self.waiting:
+                    refused.add(queue)
+
+    def begin_part(self, turn: Turn[T], num_bytes: int, now: float) -> None:
+        if not turn.bytes_in_flight:
+            turn.progressed_at = now
+        turn.bytes_in_flight += num_bytes
+        self._active[turn] = None
+        if self.waiting:
+            overtaken = [each for each in self.waiting if each.number < turn.number and each.tenant == turn.tenant]
+            if overtaken:
+                min(overtaken, key=attrgetter("number")).overtaken_bytes += num_bytes
+
+    def end_part(self, turn: Turn[T], num_bytes: int, now: float) -> None:
+        turn.bytes_in_flight -= num_bytes
+        turn.progressed_at = now
+        if not (turn.bytes_in_flight or turn.is_backlogged):
+            self._active.pop(turn, None)
+
+    def set_backlogged(self, turn: Turn[T], is_backlogged: bool, now: float) -> None:
+        turn.is_backlogged = is_backlogged
+        if not (is_backlogged or turn.bytes_in_flight):
+            self._active.pop(turn, None)
+        elif turn not in self._active:
+            turn.progressed_at = now
+            self._active[turn] = None
+
+    def measure(self, peer: Hashable, num_bytes: int, seconds: float, now: float) -> None:
+        """Learn from a part that has just been delivered. A small and quick one shows only the latency."""
+        is_telling = num_bytes >= _MIN_BACKLOG * _MIN_PART_BYTES or seconds >= _PART_SECONDS
+        if is_telling and num_bytes > 0 and -math.inf < now - seconds < now:
+            self._rates.add(peer, now - seconds, now, num_bytes, sum([each.bytes_in_flight for each in self._active]))
+
+    def _is_behind(self, turn: Turn[T], now: float) -> bool:
+        ahead = self._find_ahead(turn)
+        if not ahead:
+            return False
+        own = ahead.pop(turn.peer, [])
+        return self._fills_peer(own, now) or self._fills_link(ahead, now)
+
+    def _find_ahead(self, turn: Turn[T]) -> dict[Hashable, list[Turn[T]]]:
+        """Return the active turns that precede ``turn``, by peer."""
+        place = _by_place(turn)
+        ahead: dict[Hashable, list[Turn[T]]] = {}
+        for other in self._active:
+            if other.name != turn.name and other.tenant == turn.tenant and _by_place(other) < place:
+                ahead.setdefault(other.peer, []).append(other)
+        return ahead
+
+    def _fills_peer(self, ahead: list[Turn[T]], now: float) -> bool:
+        """Return whether one peer's hand-offs keep it busy.
+
+        One that is overdue may be waiting for a kernel, so another may start. If that is overdue too, the peer is slow, and more
+        would only take staging slots. If it stays silent, all start, so that they do not time out one after another.
+        """
+        if not ahead:
+            return False
+        peer = ahead[0].peer
+        stalest = min(ahead, key=attrgetter("progressed_at"))
+        silence = now - stalest.progressed_at
+        if silence > self._predict_patience(peer):
+            if min(silence, now - self._rates.get_last_delivery(peer)) > stalest.max_silence:
+                return False
+            ahead = [each for each in ahead if each is not stalest]
+        return _count_backlog(ahead) >= self._max_parts_ahead * self.choose_part_bytes(peer)
+
+    def _fills_link(self, ahead: dict[Hashable, list[Turn[T]]], now: float) -> bool:
+        """Return whether the hand-offs of other peers leave no room on the link."""
+        peers = []
+        num_parts = 0.0
+        for peer, turns in ahead.items():
+            if now - max(each.progressed_at for each in turns) <= self._predict_patience(peer):
+                peers.append(peer)
+                num_parts += _count_backlog(turns) / self.choose_part_bytes(peer)
+        return num_parts >= _MIN_BACKLOG and self._rates.is_filled_by(peers)
+
+    def _predict_patience(self, peer: Hashable) -> float:
+        """Return the seconds without progress after which a hand-off with this peer is overdue."""
+        num_bytes = sum(each.bytes_in_flight for each in self._active if each.peer == peer)
+        return _OVERDUE * (num_bytes / self._rates.get_limit(peer) + _PART_SECONDS)
+
+
+def _count_backlog(turns: list[Turn[T]]) -> float:
+    return sum(math.inf if turn.is_backlogged else turn.bytes_in_flight for turn in turns)
