@@ -1,8 +1,13 @@
 PACKAGES.test-links := $(PACKAGES.test) util-linux
 PACKAGES.test-stalls := $(PACKAGES.test-links)
 PACKAGES.bench-links := $(PACKAGES.test-rdma)
+# Mooncake links against libcurl and libnuma.
+PACKAGES.bench-network := curl iproute2 libnuma1 util-linux
 
-.PHONY: test-links test-stalls bench-links
+# Mooncake is installed beside .venv, which stays as the tests need it.
+MOONCAKE_PACKAGES := build/mooncake
+
+.PHONY: test-links test-stalls bench-links bench-network
 
 test-links: setup ## plant 20 link faults in network namespaces, and report their detection and the effect of steering
 	unshare --net $$([ "$$(id -u)" = 0 ] || echo --map-root-user) $(PYTEST) tests/system/links --capture=no $(ARGS)
@@ -13,3 +18,12 @@ test-stalls: setup-vllm setup-sglang ## drop jumbo frames between sidecars in ne
 
 bench-links: setup ## measure how soon a lossy, slow or dead soft-RoCE port is named; ARGS='--healthy-minutes 20' counts false incidents
 	.venv/bin/python -m tests.system.links.roce.bench $(ARGS)
+
+bench-network: setup $(MOONCAKE_PACKAGES)/.ready ## run concurrent hand-offs over shaped links, beside NIXL and Mooncake; ARGS goes to `kvferry bench handoff`
+	PYTHONPATH='$(abspath $(MOONCAKE_PACKAGES))' unshare --net $$([ "$$(id -u)" = 0 ] || echo --map-root-user) \
+		$(BIN)/kvferry bench handoff --links shared,per-flow,delayed,incast --staged --peer nixl-tuned,mooncake --rounds 3 $(ARGS)
+
+$(MOONCAKE_PACKAGES)/.ready: $(VENV)/pyvenv.cfg | $(READY)
+	rm -rf $(@D)
+	$(call pip-install,$(VENV)) --no-deps --target $(@D) mooncake-transfer-engine-non-cuda==0.3.13.post1
+	@touch $@

@@ -119,8 +119,8 @@ class Fleet(Children):
                 layout = replace(self._layout, tp_rank=rank)
                 memory = (os.getpid(), caches[rank].fd) if caches else None
                 if self._library and memory:
-                    min_flows = math.ceil(self._network.shape.min_flows / layout.tp_size) if role is Role.DECODE else 1
-                    create = partial(self._library, LibrarySpec(host.address, layout, memory, min_flows))
+                    min_flows = math.ceil(self._network.shape.min_flows / layout.tp_size)
+                    create = partial(self._library, LibrarySpec(host.address, role, layout, memory, min_flows))
                 else:
                     spec = RankSpec(directory / "sidecar", role, list_layout_fields(layout), self._staging_bytes, memory)
                     create = partial(KvferryRank, spec)
@@ -129,6 +129,7 @@ class Fleet(Children):
 
     def _start_sidecar(self, host: Host, socket_dir: Path) -> None:
         sidecar = DaemonConfig(
+            node=f"host-{host.address}",
             path=PathPolicy.TCP,  # The hosts share a kernel, so the default would choose shared memory.
             pool_bytes=self._staging_bytes or self._layout.pool_bytes,
             verify=self._config.verify,
