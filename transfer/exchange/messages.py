@@ -180,11 +180,12 @@ class Request(Message, frozen=True, tag=1):
         detail: Why the decode rank receives through host memory although it is configured for a GPU-to-GPU path.
         segment_blocks: If set, the request spans several segments of this many blocks, which the sender stages one at a time.
         view: The index of the set of cache arrays that holds the destination blocks. Unless it is 0, those blocks receive the
-            last blocks of the sender's block table for that cache group.
+            last blocks of the sender's block table for that cache group, or the last before ``end_block``.
         end_token: If set, a packed request's pieces lie in this many leading tokens of the full-attention cache groups.
         load_tokens: The size by which the decode rank orders this hand-off among others, or 0 if it does not.
         is_owed: Whether the decode rank sends this request out of that order, so that the hand-off does not starve.
         queue_seconds: How long the hand-off has waited on the decode rank since its previous request.
+        follows_trial: Whether the rank has staged some blocks only to time that path, so that no more need be copied ahead.
     """
 
     name: Annotated[RequestId, Meta(max_length=8 * MAX_NAME)]
@@ -224,6 +225,7 @@ class Request(Message, frozen=True, tag=1):
     load_tokens: Annotated[int, Meta(ge=0)] = 0
     is_owed: bool = False
     queue_seconds: Seconds = 0.0
+    follows_trial: bool = False
 
     @property
     def kind(self) -> Kind:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from copy import copy
 from itertools import accumulate
 from typing import Protocol, TypeAlias
 
@@ -75,6 +76,12 @@ class Credits(Protocol):
         """
 
 
+class Head(Credits, Protocol):
+    """The first blocks that a load still lacks, with which a path's speed is tried. It can be staged, or be sent whole."""
+
+    def get_whole(self) -> Credit: ...
+
+
 class PartlyDirectCredits(Credits):
     """The plan of a KV load in which some cache arrays move device to device, and the others through host staging slots."""
 
@@ -91,6 +98,10 @@ class PartlyDirectCredits(Credits):
 
         Call this before the first :meth:`take`, which plans how the rest of the KV is transferred through host memory.
         """
+
+    def cut_head(self, num_blocks: int) -> Head | None:
+        """Return the plan for about ``num_blocks`` leading blocks, or None if this load cannot be divided there."""
+        return None
 
     @abstractmethod
     def explain(self, detail: str) -> None:
@@ -135,10 +146,11 @@ class BlockCredits:
         # the batch's first block instead of the prompt's, because senders that run earlier kvferry releases expect that.
         self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
+        self._end = len(blocks)  # Only a head ends earlier.
 
     @property
     def is_spent(self) -> bool:
-        return not self._num_left
+        return self._num_left == len(self._blocks) - self._end
 
     @property
     def num_left(self) -> int:
@@ -149,8 +161,31 @@ class BlockCredits:
 
         This is for GPU-to-GPU transfers. They bypass the host staging buffer, so they need not be split to fit into it.
         """
-        first = self._bounds[0]
-        return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
+        first = len(self._blocks) - self._num_left
+        end = self._end
+        if not self._number and end == len(self._blocks):
+            return Credit(self._blocks[first:], end - first, self._sources, self._blocks[:first])
+        sources = self._number_requests(first, len(self._blocks) - end, has_segments=False)
+        before = () if self._is_relative else self._blocks[:first]
+        return Credit(self._blocks[first:end], end - first, sources, before)
+
+    def cut_head(self, num_blocks: int) -> BlockCredits | None:
+        """Return the plan for the next ``num_blocks`` blocks, or None if this load cannot be divided there.
+
+        Call this before the first :meth:`take`, and :meth:`skip_head` once those blocks have arrived.
+        """
+        if not self._max_blocks or num_blocks >= self._num_left:
+            return None
+        head = copy(self)
+        head._cursors = list(self._cursors)
+        head._end = len(self._blocks) - self._num_left + num_blocks
+        return head
+
+    def skip_head(self, head: BlockCredits) -> None:
+        for group, cursor in enumerate(self._cursors):
+            self._cursors[group] = max(cursor, min(head._end, self._bounds[group + 1]))
+        self._num_left = len(self._blocks) - head._end
+        self._number = max(head._number, self._number + 1)
 
     def explain(self, detail: str) -> None:
         """Record why this KV load is staged in host memory instead of moving device to device.
@@ -173,7 +208,8 @@ class BlockCredits:
         self._num_left -= end - first
         has_segments = 0 < self._max_blocks < end - first
         is_whole_in_place = not (self._max_blocks or self._number or self._num_left)
-        sources = self._sources if is_whole_in_place else self._number_requests(first, has_segments)
+        sources = self._sources if is_whole_in_place else self._number_requests(first, self._num_left, has_segments)
+        self._number += 1
         before = () if self._is_relative else self._blocks[:first]
         return Credit(self._blocks[first:end], end - first, sources, before, has_segments)
 
@@ -184,7 +220,7 @@ class BlockCredits:
         """
         first = end = -1
         for group, cursor in enumerate(self._cursors):
-            limit = self._bounds[group + 1]
+            limit = min(self._end, self._bounds[group + 1])
             if promised is not None:
                 limit = min(limit, self._bounds[group] + (promised[group] if group < len(promised) else 0))
             if cursor < limit and end in (-1, cursor):
@@ -192,16 +228,15 @@ class BlockCredits:
                 end = limit
         return first, end
 
-    def _number_requests(self, first: int, has_segments: bool) -> Sources:
-        """Build the requests that ask the prefill ranks for the next batch of blocks, and give the batch a sequence number.
+    def _number_requests(self, first: int, num_later: int, has_segments: bool) -> Sources:
+        """Build the requests that ask the prefill ranks for the next batch, after which ``num_later`` blocks are left.
 
         A prefill rank whose KV is not needed is told so with the first batch, and is left out of later ones.
         """
         number = self._number
-        self._number = self._number + 1
         fields = {
             "number": number,
-            "num_segments": self._number + -(-self._num_left // (self._max_blocks or MAX_BLOCKS)),
+            "num_segments": number + 1 + -(-num_later // (self._max_blocks or MAX_BLOCKS)),
             "first_block": first if self._is_relative else 0,
             "segment_blocks": self._max_blocks if has_segments else 0,
         }

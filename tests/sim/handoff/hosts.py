@@ -54,6 +54,7 @@ class HostWorld(world.World):
         super().__init__(Plan(0, tuple(engines), num_requests=num_requests, **fields))
         self.taken = defaultdict(dict)
         self.details = set()
+        self.num_bytes = Counter()
         self.num_prefetches = Counter()
         self.number = 0
         self._find_rates = find_rates
@@ -70,9 +71,10 @@ class HostWorld(world.World):
         return num_blocks * rank.layout.block_bytes * _SCALE / (_COPY_RATE * 1e9)
 
     def check_reports(self, spec, reports):
-        for report in reports:
+        for report in sorted(reports, key=lambda report: "#t" not in report.request):  # Trials come first.
             number = int(re.match(r"r(\d+)", report.request)[1])
             self.taken[self._find_spec(report.source).name, report.target.node][number] = _NAMES.get(report.path, "staged")
+            self.num_bytes[_NAMES.get(report.path, "staged")] += report.bytes
             self.details.add(report.detail)
 
     def run(self, max_failures=0):

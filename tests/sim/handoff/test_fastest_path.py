@@ -49,6 +49,16 @@ def test_broken_path_is_not_chosen_however_fast_it_is(rdma, nixl, expected, uses
     assert any("staged, because" in detail for detail in world.details) == (expected == "staged")
 
 
+@both_engines
+@pytest.mark.parametrize("fast", ["rdma", "nixl", "staged"])
+def test_slow_paths_carry_only_the_start_of_the_first_prompts(fast, uses_client):
+    rates = replace(hosts.Rates(4, 4, 4), **{fast: 128})
+    world = HostWorld(PAIR, lambda *_: rates, 3, prompt_tokens=(61, 64), uses_client=uses_client).run()
+    assert world.list_paths() == [fast] * 3
+    assert len(world.num_bytes) == 3
+    assert world.num_bytes[fast] > 0.8 * world.num_bytes.total()
+
+
 def test_staging_is_charged_for_its_copies():
     world = HostWorld(PAIR, lambda *_: replace(hosts.TWO_HGX_HOSTS, staged=200)).run()
     assert_settled(world.list_paths(), "rdma")

@@ -142,7 +142,8 @@ class World:
             Violation("GPUDirect is suspended although no link has failed")
         if plan.is_healthy and spec.reach is Reach.CHANNEL:  # A released sidecar promises only for rank 0.
             for send in table._requests.by_call.values():
-                if send.request.early and send.request.num_segments and _needs_prefill_step(send):
+                has_lease = send.request.num_segments and send.request.path is DevicePath.STAGED
+                if send.request.early and has_lease and _needs_prefill_step(send):
                     Violation("a receive lease waits for a prefill step")
 
     def check_reports(self, spec, reports):
@@ -448,6 +449,7 @@ class World:
                 (loads, "CONCURRENT_SECONDS", 2 * self.load_seconds),
                 (OfferTable, "handle", observed(OfferTable.handle)),
                 (FillTable, "handle", observed(FillTable.handle)),
+                (speeds, "_MIN_TRIAL_BYTES", 1),
                 (speeds, "_SIZE_CLASSES", self.plan.size_classes or speeds._SIZE_CLASSES),
                 (paths, "Export", Export),
                 (paths, "NixlReader", NixlReader),

@@ -112,7 +112,10 @@ class Matcher:
             self._book.reject(send, offer, error)
             return
         if self._exposed and not send.request.is_redundant:
-            self._book.announce_path(offer, is_direct=send.request.path is not DevicePath.STAGED)
+            is_direct = send.request.path is not DevicePath.STAGED
+            if is_direct and send.request.follows_trial:
+                offer.expects_direct = None
+            self._book.announce_path(offer, is_direct=is_direct)
         if offer.policy.has_cached_prefix and send.reading.cached:
             self._skip_cached(send, offer)
         self._advance(send, offer)

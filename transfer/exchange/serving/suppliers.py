@@ -176,9 +176,10 @@ class GroupSupplier:
         if (found := offer.pages.list_resident(group)) is None:
             return
         computed, length = found
+        length = min(length, send.request.end_block or length)
         if length < num_wanted:
             self.book.reject(send, offer, make_length_error(group, length, num_wanted))
-        elif blocks := tuple(computed[length - num_wanted + send.cursor // size :]):
+        elif blocks := tuple(computed[length - num_wanted + send.cursor // size : length]):
             send.source = PageState.ON_DEVICE
             send.end = send.cursor + len(blocks) * size
             self.pushes.start(send, offer, ticket, blocks)

@@ -27,7 +27,7 @@ from kvferry.transfer.exchange.messages import MAX_BLOCKS, Action
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank, Share
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.handoff.credits import Credit, PartlyDirectCredits, Sources
+from kvferry.workers.handoff.credits import Credit, Head, PartlyDirectCredits, Sources
 
 __all__ = ["GroupCredits", "add_lengths"]
 
@@ -40,6 +40,28 @@ def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
     The ``Offer`` message, which announces the hand-off, has only the count of the first group.
     """
     return struct.pack(f"<{len(tables)}I", *map(len, tables)) + metadata
+
+
+class _GroupHead:
+    """The leading blocks of the first cache group. They count for nothing, and are sent again with the rest of their load.
+
+    A sender of release 0.6 or earlier even ignores ``end_block`` from GPU to GPU, and sends its last blocks instead.
+    """
+
+    def __init__(self, whole: Credit, staged: Sequence[Credit]) -> None:
+        self._whole = whole
+        self._staged = deque(staged)
+
+    @property
+    def is_spent(self) -> bool:
+        return not self._staged
+
+    def get_whole(self) -> Credit:
+        return self._whole
+
+    def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
+        is_ready = promised is None or sum(promised[:1]) >= self._whole.num_slots
+        return self._staged.popleft() if is_ready else None
 
 
 class GroupCredits(PartlyDirectCredits):
@@ -107,6 +129,26 @@ class GroupCredits(PartlyDirectCredits):
     def skip_whole(self, credit: Credit) -> None:
         self._shares = [share for share in self._shares if self._get_view(share) != credit.view]
         self._has_direct = True
+
+    def cut_head(self, num_blocks: int) -> Head | None:
+        table = self._tables[0]
+        count = len(table)
+        whole = next((each for each in self.list_whole() if each.cargo is table), None)
+        if whole is None or 2 * num_blocks > count:
+            return None
+        shares = [share for share in self._shares if self._get_view(share) == whole.view]
+        staged = []
+        for source, batches in self._cache.plan(
+            shares, self._tables, range(num_blocks), self._max_slots, has_others=False
+        ).items():
+            address, request = self._sources[source]
+            # A staged request cannot be without a share, so it states the smallest.
+            request = replace(request, num_cached=count, first_block=count, num_segments=MAX_BLOCKS, end_block=num_blocks)
+            for pieces in batches:
+                packed = self._cache.pack(pieces, self._tables)
+                staged.append(Credit(packed.build_copies, packed.num_slots, ((address, replace(request, pieces=pieces)),)))
+        requests = tuple((address, replace(request, end_block=num_blocks)) for address, request in whole.sources)
+        return _GroupHead(Credit(table[:num_blocks], num_blocks, requests), staged)
 
     def explain(self, detail: str) -> None:
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)

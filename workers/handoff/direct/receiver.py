@@ -6,6 +6,8 @@ load is *held*: its blocks must not be reused.
 
 If the cache has several *views*, which are sets of arrays with one layout, a load runs one transfer per view concurrently.
 Whatever those transfers cannot carry is staged afterwards.
+
+With ``auto``, a load may first run *trials*, one after another, each of which sends a few of its blocks over one path.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.direct import UNREACHABLE_SECONDS, is_path_failure, is_rdma_unreachable, make_path_error
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import BlockId, DevicePath, RequestId
-from kvferry.workers.handoff.credits import BlockCredits, Credit, PartlyDirectCredits, Sources
+from kvferry.workers.handoff.credits import BlockCredits, Credit, Head, PartlyDirectCredits, Sources
 from kvferry.workers.handoff.direct.choice import Choice, PathChooser
 from kvferry.workers.handoff.direct.dmabufs import Export
 from kvferry.workers.handoff.direct.loans import Lenders
 from kvferry.workers.handoff.direct.paths import DirectPaths
-from kvferry.workers.handoff.direct.speeds import PathSpeeds, is_timed
+from kvferry.workers.handoff.direct.speeds import PathSpeeds, Trial, is_timed
 from kvferry.workers.handoff.direct.timing import LoadTimer
 from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.memory import Copies, when_copied
@@ -53,6 +55,8 @@ _GRACE_SECONDS = 0.1
 # The maximum number of device-to-device transfers for one KV load. RDMA and NIXL may each need three: one that fails because the
 # peer has restarted, one of known bytes to test the path again, and one for the KV.
 _MAX_ATTEMPTS = 6
+# A path gets no trials while this many test patterns are in flight on it, because each one that hangs delays or fails a load.
+_MAX_TRIAL_PROBES = 2
 
 
 class _Part(Incoming):
@@ -60,6 +64,17 @@ class _Part(Incoming):
 
     If neither RDMA nor NIXL can carry it, its KV goes through host memory after the load's other transfers have ended.
     """
+
+
+class _Survey(Struct, eq=False):
+    """The trials of a load of ``num_bytes``. ``failed`` has the paths whose trial gave no rate."""
+
+    load: Incoming
+    plan: BlockCredits | PartlyDirectCredits
+    source: str
+    num_bytes: int
+    tried: list[DevicePath] = field(default_factory=list)
+    failed: set[DevicePath] = field(default_factory=set)
 
 
 class _Attempt(Struct, eq=False):
@@ -121,7 +136,7 @@ class DirectReceiver:
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
         # If a KV cache's tensors differ in cache group or layout, a load needs one transfer for each kind. This maps each such
-        # load to its unfinished transfers.
+        # load to its unfinished transfers, and any load to its running trial.
         self._parts: dict[Incoming, set[Incoming]] = {}
         self._has_session = False
         self._attempts: dict[Incoming, _Attempt] = {}
@@ -159,22 +174,22 @@ class DirectReceiver:
             self._staged.load(load)
         elif load.is_staged:
             self._stage(load, Choice(DevicePath.STAGED, why="the receiver asked for it"))
-        elif isinstance(plan, BlockCredits):
-            credit = plan.get_whole()
-            self._rank_paths(load, [credit])
-            self._route(load, credit, _identify_peers(credit), 0)
-        elif isinstance(plan, PartlyDirectCredits):
-            whole = plan.list_whole()
-            self._rank_paths(load, whole)
-            self._split(load, whole)
+        elif isinstance(plan, BlockCredits | PartlyDirectCredits):
+            whole = _list_whole(plan)
+            if self._paths.is_required or not self._paths.caches or not whole:
+                self._send(load, whole)
+            else:
+                num_bytes = sum(each.num_slots * self._get_block_bytes(each) for each in whole)
+                self._continue_survey(_Survey(load, plan, _name_peers(whole[0]), num_bytes), whole)
         else:
             self._stage(load, self._choosers[0].fall_back("a resharded hand-off is packed in host memory"))
 
     def abort(self, load: Incoming, error: KvferryError) -> None:
         if load in self._parts:
             load.error = load.error or error
-            for part in self._parts[load] & self._attempts.keys():
-                self.abort(part, error)
+            for part in list(self._parts[load]):
+                if part in self._attempts or not isinstance(part, _Part):
+                    self.abort(part, error)
         elif (attempt := self._attempts.get(load)) is None:
             self._staged.abort(load, error)
         elif load.error is None:
@@ -227,30 +242,96 @@ class DirectReceiver:
                 self.abort(attempt.load, error)
             self._settle(attempt)
 
-    # --- Choosing a load's path and starting its transfer ---
+    # --- Timing the paths ---
 
-    def _rank_paths(self, load: Incoming, whole: Sequence[Credit]) -> None:
-        """With ``auto``, order the paths by their speed for a load of the blocks ``whole``, and have that load timed."""
-        caches = self._paths.caches
-        if self._paths.is_required or not caches or not whole:
-            return
+    def _continue_survey(self, survey: _Survey, whole: Sequence[Credit]) -> None:
+        """Start a load's next trial, or else send its remaining blocks ``whole`` over the fastest path, and time that."""
+        load = survey.load
         first = whole[0]
-        source = _name_peers(first)
-        num_bytes = sum(each.num_slots * caches[each.view].layout.block_bytes for each in whole)
-        direct = self._choosers[first.view].list_usable(_identify_peers(first), first.num_slots, self._loop.time())
-        load.order = self._speeds.choose_order(source, num_bytes, [*direct, DevicePath.STAGED], first.sources[0][1].name)
-        if direct and is_timed(num_bytes) and load.after is not None:
-            timer = load.timer = LoadTimer(self._loop.time)
-            self._paths.copier.wait(load.after).add_done_callback(lambda _: timer.note_writable())
-            load.on_end = partial(self._record_speed, source, num_bytes, load.on_end)
+        peers = _identify_peers(first)
+        direct = self._choosers[first.view].list_usable(peers, first.num_slots, self._loop.time())
+        usable = [*direct, DevicePath.STAGED]
+        probed = [each.path for each in self._attempts.values() if each.tokens is None and each.peers == peers]
+        candidates = [path for path in usable if path not in survey.failed and probed.count(path) < _MAX_TRIAL_PROBES]
+        trial = self._speeds.choose_trial(survey.source, survey.num_bytes, candidates, first.sources[0][1].name, survey.tried)
+        load.order = self._speeds.choose_order(survey.source, survey.num_bytes, usable)
+        if trial is not None:
+            num_blocks = math.ceil(trial.num_bytes / self._get_block_bytes(first))
+            if (head := survey.plan.cut_head(num_blocks)) is not None:
+                self._start_trial(survey, trial.path, head)
+                return
+            load.order = tuple(sorted(load.order, key=lambda path: path is not trial.path))
+        if direct and is_timed(survey.num_bytes):
+            self._start_timer(load)
+            load.on_end = partial(self._record_speed, survey, len(load.reports), load.on_end)
+        if DevicePath.STAGED in survey.tried:
+            whole = [_mark_after_trial(each) for each in whole]
+        self._send(load, whole)
 
-    def _record_speed(self, source: str, num_bytes: int, on_end: Callable[[Incoming], None], load: Incoming) -> None:
-        if load.error is None and load.timer is not None and (measured := load.timer.measure(load.reports)):
+    def _start_trial(self, survey: _Survey, path: DevicePath, head: Head) -> None:
+        load = survey.load
+        survey.tried.append(path)
+        kind = Incoming if path is DevicePath.STAGED else _Part
+        part = kind(
+            RequestId(f"{load.name}#t{len(survey.tried)}"),
+            head,
+            load.watched,
+            load.after,
+            on_end=partial(self._end_trial, survey, path),
+            on_held=partial(self._hold_part, load),
+            checks_size=load.checks_size,
+            order=(path, DevicePath.STAGED),
+        )
+        self._parts[load] = {part}
+        self._start_timer(part)
+        if path is DevicePath.STAGED:
+            self._staged.load(part)
+        else:
+            credit = head.get_whole()
+            self._route(part, credit, _identify_peers(credit), 0)
+
+    def _end_trial(self, survey: _Survey, path: DevicePath, part: Incoming) -> None:
+        """Record a trial's rate, and continue its load. A trial without an error or reports has found its path broken."""
+        load = survey.load
+        del self._parts[load]
+        load.error = load.error or part.error
+        load.reports += part.reports
+        if load.error is not None:
+            self._staged.load(load)
+            return
+        if part.reports and isinstance(survey.plan, BlockCredits) and isinstance(part.plan, BlockCredits):
+            survey.plan.skip_head(part.plan)
+        if part.timer is not None and (measured := part.timer.measure(part.reports)):
+            _, rate = measured
+            num_bytes = min(survey.num_bytes, sum(report.bytes for report in part.reports))
+            self._speeds.add_trial(survey.source, survey.num_bytes, Trial(path, num_bytes), rate)
+        else:
+            survey.failed.add(path)
+        self._continue_survey(survey, _list_whole(survey.plan))
+
+    def _start_timer(self, load: Incoming) -> None:
+        assert load.after is not None  # noqa: S101 - other loads are staged
+        timer = load.timer = LoadTimer(self._loop.time)
+        self._paths.copier.wait(load.after).add_done_callback(lambda _: timer.note_writable())
+
+    def _record_speed(self, survey: _Survey, first_report: int, on_end: Callable[[Incoming], None], load: Incoming) -> None:
+        if load.error is None and load.timer is not None and (measured := load.timer.measure(load.reports[first_report:])):
             path, rate = measured
-            if self._speeds.add(source, num_bytes, path, rate):
-                fields = logs.shown(path=path.value, source=source, bytes=num_bytes, rate=format_rate(rate))
+            if self._speeds.add(survey.source, survey.num_bytes, path, rate):
+                fields = logs.shown(path=path.value, source=survey.source, bytes=survey.num_bytes, rate=format_rate(rate))
                 log.info("switching to a faster path for loads of this size: %s", fields)
         on_end(load)
+
+    def _get_block_bytes(self, credit: Credit) -> int:
+        return self._paths.caches[credit.view].layout.block_bytes
+
+    # --- Choosing a load's path and starting its transfer ---
+
+    def _send(self, load: Incoming, whole: Sequence[Credit]) -> None:
+        if isinstance(load.plan, BlockCredits):
+            self._route(load, whole[0], _identify_peers(whole[0]), 0)
+        else:
+            self._split(load, whole)
 
     def _split(self, load: Incoming, whole: Sequence[Credit]) -> None:
         """Split a KV load into concurrent GPU-to-GPU transfers, one for each set of cache arrays that share a layout.
@@ -341,7 +422,7 @@ class DirectReceiver:
         self._outbox.post(m.Fill(attempt.fill, attempt.sources, wanted, num_bytes, is_first, path=attempt.path))
 
     def _count_bytes(self, attempt: _Attempt) -> int:
-        return (len(attempt.blocks) - attempt.num_cached) * self._paths.caches[attempt.credit.view].layout.block_bytes
+        return (len(attempt.blocks) - attempt.num_cached) * self._get_block_bytes(attempt.credit)
 
     # --- Reading the prefill ranks' blocks through NIXL ---
 
@@ -538,6 +619,15 @@ class DirectReceiver:
         self._outbox.post(m.Holds(tuple(loads)))
 
 
+def _list_whole(plan: BlockCredits | PartlyDirectCredits) -> list[Credit]:
+    return [plan.get_whole()] if isinstance(plan, BlockCredits) else plan.list_whole()
+
+
+def _mark_after_trial(credit: Credit) -> Credit:
+    sources = tuple((address, replace(request, follows_trial=True)) for address, request in credit.sources)
+    return replace(credit, sources=sources)
+
+
 def _make_probes(attempt: _Attempt) -> Sources:
     """Return the requests that ask the prefill ranks for one block of known bytes, to test an RDMA or NIXL path.
 
@@ -548,7 +638,7 @@ def _make_probes(attempt: _Attempt) -> Sources:
     # The probe, which tests the RDMA or NIXL path, gets about a third of the KV load's timeout. That leaves the rest for
     # transferring the KV itself.
     seconds = min(_MAX_PROBE_SECONDS, max(_MIN_PROBE_SECONDS, attempt.credit.sources[0][1].seconds / 3))
-    limits = {"num_segments": 0, "seconds": seconds, "transfer_seconds": seconds}
+    limits = {"number": 0, "first_block": 0, "num_segments": 0, "seconds": seconds, "transfer_seconds": seconds}
     return tuple(
         (address, replace(request, name=name, early=True, path=attempt.path, is_probe=True, **one_block, **limits))
         for address, request in attempt.credit.sources

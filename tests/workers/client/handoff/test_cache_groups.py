@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from kvferry import CacheArray, CacheGroup, errors
-from kvferry.types import Path
+from kvferry.types import DevicePath, Path
 from kvferry.workers.client.handoff import transfer
 from tests.fakes.device import EmulatedDevice
 from tests.workers.client.handoff.slots import assert_slots_returned
@@ -204,20 +204,32 @@ def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(co
 
 
 @pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
-def test_auto_tries_each_path_with_all_cache_groups_of_a_load(connect, monkeypatch):
+@pytest.mark.parametrize("best", [DevicePath.NIXL, DevicePath.STAGED])
+def test_auto_tries_each_path_with_the_first_block_and_then_sends_all_cache_groups(connect, monkeypatch, best):
     def register(memory):
         return connect().register([CacheGroup([CacheArray(each, is_replicated=True)]) for each in memory], device_path="auto")
 
     monkeypatch.setattr("kvferry.workers.handoff.direct.speeds._SIZE_CLASSES", (1,))
-    source = np.ones((2, 8, 64), np.uint8)
-    target = np.zeros_like(source)
+    monkeypatch.setattr("kvferry.workers.handoff.direct.speeds._MIN_TRIAL_BYTES", 1)
+    monkeypatch.setattr("kvferry.workers.handoff.direct.speeds._MAX_TRIALS_PER_LOAD", 2)
+    monkeypatch.setattr("kvferry.workers.handoff.direct.speeds.PathSpeeds.choose_order", lambda *_: (best,))
+    source = np.random.default_rng(0).integers(1, 256, (2, 8, 64), np.uint8)
     sender = register(source)
-    receiver = register(target)
-    for block, is_direct in enumerate([True, True, False, False]):
-        sender.send(str(block), 1).write([block], other_blocks=[[block]])
-        reports = receiver.receive(str(block), [block], sender.address, other_blocks=[[block]]).result()
-        assert {(report.path is Path.NIXL, report.detail) for report in reports} == {(is_direct, "")}
-        assert np.array_equal(target[:, block], source[:, block])
+    outgoing = sender.send("r", 8, num_receivers=2)
+    outgoing.write(range(4))
+    for is_first in (True, False):
+        target = np.zeros_like(source)
+        incoming = register(target).receive("r", range(8), sender.address, other_blocks=[range(8)])
+        if is_first:  # The trials do not wait for the end of the prefill.
+            wait_until(lambda target=target: np.array_equal(target[0, :4], source[0, :4]))
+            outgoing.write(range(4, 8), other_blocks=[range(8)], metadata=b"token")
+        direct, staged, *rest = sorted(incoming.result(), key=lambda report: "#t" not in report.request)
+        assert (direct.path, direct.bytes) == (Path.NIXL, 64)
+        assert staged.path is not Path.NIXL
+        assert {(report.path is Path.NIXL, report.detail) for report in rest} == {(best is DevicePath.NIXL, "")}
+        assert incoming.metadata == b"token"
+        assert np.array_equal(target, source)
+    outgoing.result()
 
 
 def test_receive_fails_if_any_pipeline_stage_sends_an_unexpected_number_of_blocks(connect):

@@ -420,30 +420,39 @@ def test_fork_does_not_disturb_nixl_and_exit_does_not_wait_for_a_stalled_read(ri
     assert "Traceback" not in log
 
 
-@pytest.mark.parametrize("old_side", [None, "theirs", pytest.param("ours", marks=pytest.mark.extended)])
-def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(hosts, old_side, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("old_side", "release"),
+    [
+        (None, None),
+        ("theirs", "45f9c3b9"),
+        pytest.param("ours", "45f9c3b9", marks=pytest.mark.extended),
+        pytest.param("theirs", "944557f7", marks=pytest.mark.extended),
+        pytest.param("ours", "944557f7", marks=pytest.mark.extended),
+    ],
+)
+def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(hosts, old_side, release, tmp_path, monkeypatch):
     timed = []
-    add = speeds._Ranking.add
+    add_trial = speeds.PathSpeeds.add_trial
 
-    def record(ranking, path, rate):  # The ranking itself drops samples if a path happens to take the lead.
-        timed.append(path)
-        return add(ranking, path, rate)
+    def record(self, source, load_bytes, sent, rate):
+        timed.append((sent.path, load_bytes / sent.num_bytes))
+        add_trial(self, source, load_bytes, sent, rate)
 
-    monkeypatch.setattr(speeds._Ranking, "add", record)
+    monkeypatch.setattr(speeds.PathSpeeds, "add_trial", record)
+    monkeypatch.setattr(speeds, "_MIN_TRIAL_BYTES", 1)
     monkeypatch.setattr(speeds, "_SIZE_CLASSES", (1,))
     with ExitStack() as stack:
         if old_side:
-            old = SidecarProcess(tmp_path / "s", [*released.check_out(tmp_path / "old", "944557f7"), sys.executable])
+            old = SidecarProcess(tmp_path / "s", [*released.check_out(tmp_path / "old", release), sys.executable])
             stack.callback(old.kill)
             monkeypatch.setattr(hosts, old_side, old)
         rig = Rig(hosts, stack)
         address = rig.add_source(device_path="auto")
         cache, target = rig.add_receiver("auto")
-        taken = []
-        for _ in range(8):
+        for _ in range(4):
             target[:] = 0
-            paths = list_paths(rig.hand_off(address, cache))
-            taken.append(DevicePath.NIXL if Path.NIXL in paths else DevicePath.STAGED)
+            reports = rig.hand_off(address, cache)
+            assert sum(report.bytes for report in reports) == SOURCE.nbytes
             assert np.array_equal(target, SOURCE)
-    assert taken[:4] == [DevicePath.NIXL, DevicePath.NIXL, DevicePath.STAGED, DevicePath.STAGED]
-    assert timed == taken
+    assert timed[:2] == [(DevicePath.NIXL, 24), (DevicePath.STAGED, 24)]
+    assert [divisor for _, divisor in timed].count(1) == 4

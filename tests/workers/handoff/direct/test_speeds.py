@@ -1,19 +1,16 @@
 """The ranking of paths under noise and change, and the timing of a load."""
 
-from collections import Counter
 from random import Random
 
 import pytest
 
 from kvferry.handoff import HandoffReport
-from kvferry.types import DevicePath, Path
+from kvferry.types import Path
 from kvferry.workers.handoff.direct.choice import PathChooser
 from kvferry.workers.handoff.direct.speeds import DEFAULT_ORDER, PathSpeeds
 from kvferry.workers.handoff.direct.timing import LoadTimer
+from tests.workers.handoff.direct.fleet import LONG, NIXL, ONE_FAST_PATH, RDMA, SLOW, STAGED, Fleet, run_load
 
-RDMA = DevicePath.RDMA
-NIXL = DevicePath.NIXL
-STAGED = DevicePath.STAGED
 NVLINK = {RDMA: 45, NIXL: 270, STAGED: 16}
 LARGE = 640 << 20
 
@@ -24,17 +21,22 @@ class Rank:
     def __init__(self, seed=0, noise=2.0):
         self.speeds = PathSpeeds()
         self.num_switches = 0
+        self.transfers = []  # The load's number, the path and the bytes of each.
         self._random = Random(seed)
         self._noise = noise
         self._num_loads = 0
 
     def load(self, rates, count, num_bytes=LARGE):
+        def time_transfer(path, size):
+            self.transfers.append((self._num_loads, path, size))
+            slowdown = 20 if self._random.random() < 0.05 else self._random.uniform(1, self._noise)
+            return slowdown * size / rates[path]
+
         paths = []
         for _ in range(count):
             self._num_loads += 1
-            path = self.speeds.choose_order("a", num_bytes, rates, f"request-{self._num_loads}")[0]
-            slowdown = 20 if self._random.random() < 0.05 else self._random.uniform(1, self._noise)
-            self.num_switches += self.speeds.add("a", num_bytes, path, rates[path] / slowdown)
+            path, has_switched = run_load(self.speeds, "a", num_bytes, rates, f"request-{self._num_loads}", time_transfer)
+            self.num_switches += has_switched
             paths.append(path)
         return paths
 
@@ -42,18 +44,59 @@ class Rank:
 @pytest.mark.parametrize("seed", range(8))
 def test_noise_does_not_make_similar_paths_flap(seed):
     rank = Rank(seed, noise=3.0)
-    paths = rank.load({RDMA: 45, NIXL: 43, STAGED: 40}, 2000)
+    rank.load({RDMA: 45, NIXL: 43, STAGED: 40}, 2000)
     assert rank.num_switches <= 2
-    assert len(set(paths[1000:])) == 3  # The others are still measured.
+    assert len({path for _, path, _ in rank.transfers[-1000:]}) == 3  # The others are still measured.
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_trials_cost_a_small_share_of_the_transfer_time(seed):
     rank = Rank(seed)
     rank.load(NVLINK, 500)
-    paths = rank.load(NVLINK, 2000)
     assert rank.num_switches == 1
-    assert sum(NVLINK[NIXL] / NVLINK[path] for path in paths) < 1.08 * len(paths)
+    assert sum(size * NVLINK[NIXL] / NVLINK[path] for _, path, size in rank.transfers) < 1.02 * 500 * LARGE
+
+
+@pytest.mark.parametrize("kinds", ONE_FAST_PATH.values(), ids=ONE_FAST_PATH)
+@pytest.mark.parametrize("tp_size", [1, 8])
+def test_trials_add_little_to_a_fleets_first_long_loads(kinds, tp_size):
+    assert Fleet(0, tp_size=tp_size).measure_excess(kinds, [LONG]) < 0.02
+
+
+def test_source_that_differs_from_the_others_gets_no_long_load_on_their_path():
+    assert Fleet(0).measure_excess([{NIXL: 45, STAGED: SLOW}, {NIXL: SLOW, STAGED: 45}], [8 * LONG]) < 0.02
+
+
+def check_random_fleet(seed):
+    """Draw a fleet, change its speeds twice, and require that it comes close to the oracle each time."""
+    random = Random(seed)
+    paths = random.choice([(RDMA, STAGED), (NIXL, STAGED), DEFAULT_ORDER])
+    latencies = {path: random.uniform(0.0001, 0.001) for path in paths}
+    tp_size = random.randint(1, 2)
+    num_sources = random.randint(1, 3)
+    fleet = Fleet(seed, tp_size, num_sources, tp_size, random.uniform(1, 1.5), latencies)
+    sizes = [LONG * random.randint(2, 8) for _ in range(3)] + [random.randrange(1, 1 << 28)]
+    num_pairs = tp_size * num_sources
+    for num_to_adapt in (0, 600, 600):
+        kinds = [dict(zip(paths, random.sample([SLOW, 4, 14, 45], 3), strict=False)) for _ in range(random.randint(1, 2))]
+        if num_to_adapt:
+            fleet.measure_excess(kinds, sizes, num_to_adapt * num_pairs)
+        elif len(kinds) > 1:  # Only routine trials find a path that is slow for the other sources.
+            fleet.measure_excess(kinds, sizes, 600 * num_pairs)
+        excess = fleet.measure_excess(kinds, sizes, 100 * num_pairs)
+        assert excess < 0.05, (seed, excess, kinds, sizes)
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_random_fleet_finds_its_fastest_paths_and_follows_changes(run_seed, number):
+    check_random_fleet(run_seed + number)
+
+
+@pytest.mark.parametrize(("name", "bug"), [("_is_drawn", lambda *_: False), ("_size_trial", lambda *arguments: arguments[-1])])
+def test_generator_notices_missing_and_unbounded_trials(name, bug, monkeypatch):
+    monkeypatch.setattr(f"kvferry.workers.handoff.direct.speeds.{name}", bug)
+    with pytest.raises(AssertionError):
+        list(map(check_random_fleet, range(10)))
 
 
 def test_path_that_slows_down_loses_the_lead_and_regains_it_after_recovering():
@@ -74,15 +117,16 @@ def test_congestion_that_slows_all_paths_changes_no_lead():
 def test_ranks_put_their_trials_on_the_same_requests():
     trials = []
     for seed in range(8):
-        paths = Rank(seed).load(NVLINK, 2000)
-        trials.append({number for number, path in enumerate(paths) if path is not NIXL})
+        rank = Rank(seed)
+        rank.load(NVLINK, 1000, 8 * LARGE)
+        trials.append({number for number, path, _ in rank.transfers if path is not NIXL})
     assert len(set().union(*trials)) <= 1.5 * max(map(len, trials))
 
 
-def test_burst_before_any_measurement_has_only_the_first_trials():
+def test_burst_before_any_measurement_risks_only_small_trials():
     speeds = PathSpeeds()
-    paths = Counter(speeds.choose_order("a", LARGE, DEFAULT_ORDER, str(number))[0] for number in range(100))
-    assert paths == {RDMA: 96, NIXL: 2, STAGED: 2}
+    trials = {speeds.choose_trial("a", LARGE, DEFAULT_ORDER, str(number), []) for number in range(100)}
+    assert trials == {(RDMA, 2 << 20)}
 
 
 def test_sizes_are_ranked_separately_and_tiny_loads_follow_the_nearest():
