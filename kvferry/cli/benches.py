@@ -61,7 +61,7 @@ _BENCHES = {
     "handoff": _Benchmark(
         "Whole hand-offs through both sidecars, and the software ceiling.",
         BenchHandoffConfig,
-        ("--peer nixl,mooncake", "--paths noop"),
+        ("--peer nixl,mooncake", "--paths noop", "--links shared,per-flow --staged"),
         ("--models", "--paths", "--totals", "--ranks", "--staged", "--peer", "--json"),
     ),
     "reuse": _Benchmark(

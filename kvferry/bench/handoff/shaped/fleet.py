@@ -112,6 +112,7 @@ class Fleet(Children):
         directory = self._directory / host.address
         directory.mkdir()
         children = []
+        create: Callable[[], ConcurrentRank]
         with host.namespace.entered():
             if not self._library:
                 self._start_sidecar(host, directory / "sidecar")
