@@ -2601,7 +2601,9 @@ class RequestRecord(_message.Message):
 
     @_builtins.property
     def ttft_stage_seconds(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """The parts of ttft_seconds, if that is known: "parse", "lookup", "queue", "retry", "tokenize", "prefill", "transfer" and "decode"."""
+        """The parts of ttft_seconds, if that is known: "parse", "lookup", "queue", "retry", "tokenize", "prefill", "link_queue",
+        "transfer" and "decode".
+        """
 
     @_builtins.property
     def failure(self) -> Global___RequestFailure:

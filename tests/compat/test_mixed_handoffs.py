@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from kvferry.transfer.exchange.turns import Turns
 from tests.compat import versioned_engines
 from tests.support import released
 from tests.support.certificates import Pki
@@ -21,6 +22,12 @@ INSTANCES = ("old/old", "old/new", "new/old", "new/new")
 PAIRS = [*itertools.combinations(INSTANCES, 2), ("old/new", "old/new"), ("new/old", "new/old")]
 QUIET_SECONDS = 0.05
 _numbers = itertools.count()
+
+
+@pytest.fixture
+def slow_link(monkeypatch):
+    """Current engines split their loads into single blocks, where the sender allows that."""
+    monkeypatch.setattr(Turns, "choose_part_bytes", lambda *_: 1)
 
 
 class ReleasedHost:
@@ -118,6 +125,13 @@ def test_earlier_releases_except_the_oldest_hand_off_kv_to_and_from_the_current_
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
+@pytest.mark.usefixtures("slow_link")
+@pytest.mark.parametrize("kind", ["arena", "staged", "client"])
+def test_earlier_releases_serve_the_small_parts_of_a_slow_link(versions, kind):
+    for pair in (("old/old", "new/new"), ("old/new", "new/old")):
+        versions.hand_off_and_back(pair, (kind, kind))
+
+
 @pytest.mark.parametrize("commit", mark_commits(released.COMMITS[-1]))
 def test_earlier_releases_except_the_oldest_hand_off_kv_with_the_current_one_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
@@ -126,6 +140,7 @@ def test_earlier_releases_except_the_oldest_hand_off_kv_with_the_current_one_und
             versions.hand_off_and_back((instance, "new/new"), (kind, kind))
 
 
+@pytest.mark.usefixtures("slow_link")
 def test_oldest_kvferry_release_hands_off_kv_to_and_from_the_current_one(tmp_path):
     """It has neither staging nor a client, and its sidecar serves one rank."""
     with ExitStack() as stack:

@@ -267,7 +267,7 @@ class Answer(Message, frozen=True, tag=3):
         may_retry: Whether only the GPU-to-GPU path has failed, so that every prefill rank still has the KV for a retry.
         blames_path: Whether a GPU-to-GPU transfer has failed or stalled. ``may_retry`` implies that.
         allows_offset: Whether later requests may list only the blocks to fill, instead of the block table from the start of the
-            prompt. It is set for progress subscriptions and test transfers, if both sides have the same block size.
+            prompt. It is set if both sides have the same block size. Up to release 0.6, responses with KV leave it unset.
     """
 
     id: int = 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from itertools import islice
 from typing import TypeAlias
 
@@ -19,6 +19,8 @@ _NUM_RECENT = 12
 _NUM_KEPT = 256
 # Below this fraction of its capacity, a link has room, so its peers are as fast as they can be.
 _FULL = 0.8
+# Competition does not explain why a peer gets less than this fraction of an equal share.
+_SLOW = 0.5
 # Peers are served until their limits add up to this multiple of the capacity.
 _USUAL_LOAD = 0.95
 _PROBING_LOAD = 1.5
@@ -37,7 +39,7 @@ _Samples: TypeAlias = deque[tuple[float, float, int]]
 
 class _Peer(Struct):
     samples: _Samples = field(default_factory=lambda: deque(maxlen=_NUM_RECENT))
-    rate: float = 0.0
+    rate: float = 0.0  # An upper bound on its recent rate, which counts its bytes in flight as delivered.
     limit: float = math.inf
 
 
@@ -48,6 +50,7 @@ class Rates:
         self._capacity = _INITIAL_BYTES_PER_SECOND  # The best rate of this phase and the last. A phase is a probe or a pause.
         self._best = 0.0
         self._previous_best = 0.0
+        self._best_of_one = 0.0  # The best rate that a single peer has ever had.
         self._is_probing = False
         self._phase_seconds_left = _PROBE_SECONDS
         self._samples: _Samples = deque(maxlen=_NUM_KEPT)
@@ -55,26 +58,24 @@ class Rates:
         self._peers: dict[Hashable, _Peer] = {}
 
     def is_filled_by(self, peers: list[Hashable]) -> bool:
+        """Return whether these peers leave no room for another."""
         load = sum(map(self.get_limit, peers)) / self._capacity
         return load >= (_PROBING_LOAD if self._is_probing else _USUAL_LOAD)
-
-    def get_rate(self, peer: Hashable) -> float:
-        """Return the rate that a peer has recently had."""
-        known = self._peers.get(peer)
-        return known.rate if known else self._capacity
 
     def get_limit(self, peer: Hashable) -> float:
         """Return the rate that a peer would have if it had the link to itself."""
         known = self._peers.get(peer)
-        return min(known.limit, self._capacity) if known else self._capacity
+        needs_several = 0 < self._best_of_one < _SLOW * self._capacity
+        ceiling = self._best_of_one if needs_several else self._capacity
+        return min(known.limit, ceiling) if known else ceiling
 
     def get_last_delivery(self, peer: Hashable) -> float:
         known = self._peers.get(peer)
         return known.samples[0][1] if known else -math.inf
 
-    def add(self, peer: Hashable, start: float, end: float, num_bytes: int, bytes_in_flight: int) -> None:
-        """Record a transfer that has just ended, and the bytes of all that have not. Its size and duration must be positive."""
-        self._bytes_in_flight.append(bytes_in_flight)
+    def add(self, peer: Hashable, start: float, end: float, num_bytes: int, in_flight: Mapping[Hashable, int]) -> None:
+        """Record a transfer that has just ended, and each peer's bytes in flight. Its size and duration must be positive."""
+        self._bytes_in_flight.append(sum(in_flight.values()))
         known = self._peers.pop(peer, None) or _Peer()
         self._peers[peer] = known
         if len(self._peers) > _MAX_PEERS:
@@ -82,10 +83,13 @@ class Rates:
         last_end = self._samples[0][1] if self._samples else start
         self._samples.appendleft((start, end, num_bytes))
         known.samples.appendleft((start, end, num_bytes))
-        known.rate = _measure_recent(known.samples, -math.inf)
-        self._best = max(self._best, known.rate, self._measure_before(start))
+        proven_rate = _measure_recent(known.samples, -math.inf)
+        known.rate = _measure_recent(known.samples, -math.inf, in_flight.get(peer, 0))
+        self._best_of_one = max(self._best_of_one, proven_rate)
+        self._best = max(self._best, proven_rate, self._measure_before(start))
         self._capacity = max(self._best, self._previous_best)
-        known.limit = known.rate if self._has_room() else max(known.limit * _RECOVERY, known.rate)
+        is_slow = known.rate < _SLOW * self._capacity / (len(in_flight) + 1)
+        known.limit = known.rate if is_slow or self._has_room() else max(known.limit * _RECOVERY, proven_rate)
         self._phase_seconds_left -= end - max(start, last_end)
         if self._phase_seconds_left <= 0:
             self._end_phase(end)

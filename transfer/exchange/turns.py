@@ -88,7 +88,7 @@ class Turns(Generic[T]):
         return Turn(owner, name, peer, namespace and get_tenant(namespace), num_tokens, next(self._numbers), max_silence)
 
     def choose_part_bytes(self, peer: Hashable) -> int:
-        return max(_MIN_PART_BYTES, int(self._rates.get_rate(peer) * _PART_SECONDS))
+        return max(_MIN_PART_BYTES, int(self._rates.get_limit(peer) * _PART_SECONDS))
 
     def admit(self, turn: Turn[T], num_bytes: int, now: float) -> bool:
         """Return whether a hand-off may start a part of about ``num_bytes``. Otherwise it is now waiting."""
@@ -139,7 +139,10 @@ class Turns(Generic[T]):
         """Learn from a part that has just been delivered. A small and quick one shows only the latency."""
         is_telling = num_bytes >= _MIN_BACKLOG * _MIN_PART_BYTES or seconds >= _PART_SECONDS
         if is_telling and num_bytes > 0 and -math.inf < now - seconds < now:
-            self._rates.add(peer, now - seconds, now, num_bytes, sum([each.bytes_in_flight for each in self._active]))
+            in_flight: dict[Hashable, int] = {}
+            for turn in self._active:
+                in_flight[turn.peer] = in_flight.get(turn.peer, 0) + turn.bytes_in_flight
+            self._rates.add(peer, now - seconds, now, num_bytes, in_flight)
 
     def _is_behind(self, turn: Turn[T], now: float) -> bool:
         ahead = self._find_ahead(turn)

@@ -33,6 +33,7 @@ __all__ = ["Incoming", "Receiver", "to_watches"]
 
 _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 _RETRY_SECONDS = 0.1
+_MAX_PEERS = 4096
 
 
 class Demand(Struct, frozen=True):
@@ -136,6 +137,8 @@ class Receiver:
         self._loads: dict[Incoming, None] = {}
         # A peer gets the next load's requests early. It orders them itself, and can then switch without a round trip.
         self._turns = Turns[Incoming](max_parts_ahead=MAX_CREDITS + 1)
+        # The peers whose responses have shown that they can fill a cache in place in several parts, which release 0.1 cannot.
+        self._splitting_peers: set[Hashable] = set()
         self._loop = loop
         self._now = loop.time if loop else time.monotonic
         self._has_timer = False
@@ -200,7 +203,9 @@ class Receiver:
         if (segment := self._fills.pop(message.id, None)) is not None:
             load = segment.load
             segment.fill = 0
-            self._end_part(segment, message)
+            self._end_part(segment)
+            if load.demand is not None and load.error is None:
+                self._learn(load.demand.peer, segment, message)
             load.reports += message.reports
             load.metadata = message.metadata or load.metadata
             if message.metadata and segment.credit.on_metadata:
@@ -228,10 +233,11 @@ class Receiver:
 
         A short load in place does without, if its prefill may still run. It then saves the watch, and only its sender orders it.
         """
-        is_short = demand.num_blocks * self._block_bytes <= MAX_CREDITS * self._turns.choose_part_bytes(demand.peer)
-        if load.watched and is_short and not self._memory.max_blocks and self._turns.is_empty:
-            load.watched = ()
-            return
+        if load.watched and not self._memory.max_blocks:
+            is_short = demand.num_blocks * self._block_bytes <= MAX_CREDITS * self._turns.choose_part_bytes(demand.peer)
+            if (is_short and self._turns.is_empty) or demand.peer not in self._splitting_peers:
+                load.watched = ()
+                return
         request = demand.request
         num_tokens = demand.num_blocks * self._block_tokens
         load.turn = self._turns.create(load, request.name, demand.peer, demand.namespace, num_tokens, request.seconds / 2)
@@ -279,6 +285,8 @@ class Receiver:
         """Return the most blocks to request at once. A request cannot be taken back if a shorter load arrives."""
         if load.turn is None or not isinstance(load.plan, BlockCredits):
             return m.MAX_BLOCKS
+        if not (self._memory.max_blocks or load.turn.peer in self._splitting_peers):
+            return load.plan.num_left
         num_blocks = max(1, self._turns.choose_part_bytes(load.turn.peer) // self._block_bytes)
         if not load.segments and load.plan.num_left <= MAX_CREDITS * num_blocks:
             return load.plan.num_left
@@ -326,17 +334,27 @@ class Receiver:
         segment.part_bytes = segment.credit.num_slots * self._block_bytes
         self._turns.begin_part(turn, segment.part_bytes, self._now())
 
-    def _end_part(self, segment: _Segment, answer: m.Answer | None = None) -> None:
+    def _end_part(self, segment: _Segment) -> None:
         load = segment.load
-        now = self._now()
         if load.turn is not None and segment.part_bytes:
-            self._turns.end_part(load.turn, segment.part_bytes, now)
+            self._turns.end_part(load.turn, segment.part_bytes, self._now())
             segment.part_bytes = 0
-        if load.demand is not None and answer is not None and answer.reports:
+
+    def _learn(self, peer: Hashable, segment: _Segment, answer: m.Answer) -> None:
+        """Record what a response shows about a peer's abilities and speed."""
+        if len(self._splitting_peers) >= _MAX_PEERS:
+            self._splitting_peers.clear()
+        if answer.allows_offset:
+            segment.load.allows_offset = True
+            self._splitting_peers.add(peer)
+        else:
+            self._splitting_peers.discard(peer)
+        if answer.reports:
+            now = self._now()
             # The senders' times leave out their waits, but can include earlier segments.
             reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
             seconds = min(reported, now - segment.posted_at)
-            self._turns.measure(load.demand.peer, segment.credit.num_slots * self._block_bytes, seconds, now)
+            self._turns.measure(peer, segment.credit.num_slots * self._block_bytes, seconds, now)
 
     def _stamp_requests(self, segment: _Segment, turn: Turn[Incoming]) -> Sources:
         """Return a segment's requests with the load's place in the order, and with the wait that ends now."""
@@ -428,8 +446,7 @@ class Receiver:
     def _finish_if_idle(self, segment: _Segment) -> None:
         if not (segment.fill or segment.uploads) and segment in segment.load.segments:
             segment.load.segments.remove(segment)
-            if segment.part_bytes:
-                self._end_part(segment)
+            self._end_part(segment)
             self._memory.release(segment.lease)
 
 

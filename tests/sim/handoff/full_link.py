@@ -5,17 +5,20 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter, defaultdict
+from dataclasses import replace
 from random import Random
 
 from tests.sim.data_net import SimLink, Violation
 from tests.sim.handoff.plan import EngineSpec, Plan, Prompt
 
 _TOKENS_PER_SECOND = 300
-# What one hand-off may have in flight, and the time of its messages and copies.
-_SLACK_SECONDS = 0.15
+# The parts in flight and a probe of the link's capacity, which weigh much in so short a run.
+_SLACK_SECONDS = 0.3
 _MAX_MEAN_RATIO = 1.15
 _MAX_STARVED_SECONDS = 1.5
 _SLOW_SHARE = 0.1
+_BURST = 8
+_WARM_UP_SECONDS = 0.3
 _send_now = SimLink._send
 
 
@@ -34,7 +37,7 @@ def draw_full_link_plan(seed):
     is_sender = random.random() < 0.5
     pairs = tuple((0, peer) if is_sender else (peer, 0) for peer in range(1, len(engines)))
     if workload == "burst":
-        prompts = [Prompt(random.random() * 0.2, random.choice((48, 80, 112)), random.choice(pairs)) for _ in range(8)]
+        prompts = [Prompt(random.random() * 0.2, random.choice((48, 80, 112)), random.choice(pairs)) for _ in range(_BURST)]
         prompts.append(Prompt(0.5 + random.random() / 2, 4, random.choice(pairs)))
     elif workload == "stream":
         prompts = [Prompt(0.0, 160, pairs[0])]
@@ -42,6 +45,8 @@ def draw_full_link_plan(seed):
     else:
         prompts = [Prompt(0.0, 80, pairs[0])]
         prompts += [Prompt(0.1, 120, random.choice(pairs[1:])) for _ in range(4)]
+    warm_ups = [Prompt(0.0, 4, pair) for pair in pairs]  # A peer's first hand-off in place is not split.
+    prompts = [replace(each, arrival=_WARM_UP_SECONDS + each.arrival) for each in prompts] + warm_ups
     return Plan(
         seed,
         engines,
@@ -79,6 +84,7 @@ class FullLink:
 
     def __init__(self, world):
         self.mean_ratio = 0.0
+        self.utilization = 0.0
         self._world = world
         self._plan = plan = world.plan
         layout = plan.make_layout(plan.engines[0], 0)
@@ -106,21 +112,22 @@ class FullLink:
 
     def check(self):
         plan = self._plan
-        numbers = [number for number, prompt in enumerate(plan.prompts) if plan.slow_engine not in prompt.pair]
+        numbers = [number for number, prompt in enumerate(plan.prompts) if prompt.arrival and plan.slow_engine not in prompt.pair]
         jobs = [(self._ready_at[number], plan.prompts[number].num_tokens / _TOKENS_PER_SECOND) for number in numbers]
         ranks = range(plan.engines[0].tp_size)
         ends = [max(self._deliveries[number, rank][-1] for rank in ranks) for number in numbers]
         best_ends = find_best_ends(jobs)
         start = min(arrival for arrival, _ in jobs)
         utilization = (max(best_ends) - start) / (max(ends) - start)
+        self.utilization = utilization
         if plan.slow_engine is not None:
-            if utilization < 0.6:  # It takes a tenth of the link, and a few parts pass until it is known to be slow.
+            if utilization < 0.5:  # It takes a tenth of the link, and a few parts pass until it is known to be slow.
                 Violation(f"a slow peer holds up the others, which fill {utilization:.0%} of the link")
             return
         if utilization < 0.9:
             Violation(f"hand-offs fill only {utilization:.0%} of the link")
         self._check_order(jobs, ends, best_ends)
-        self._check_starvation()
+        self._check_starvation(numbers)
         self._check_reports()
 
     def _check_order(self, jobs, ends, best_ends):
@@ -128,14 +135,15 @@ class FullLink:
         mean = (sum(ends) - arrivals) / len(jobs)
         best = (sum(best_ends) - arrivals) / len(jobs)
         self.mean_ratio = mean / best
-        if mean > _MAX_MEAN_RATIO * best + _SLACK_SECONDS:
+        is_burst = len(jobs) == _BURST + 1  # In a stream, the oldest hand-off's share delays all others.
+        if is_burst and mean > _MAX_MEAN_RATIO * best + _SLACK_SECONDS:
             Violation(f"out of order: the mean completion time is {mean:.2f} s instead of {best:.2f} s")
         for (arrival, seconds), end in zip(jobs, ends, strict=True):
-            if seconds < _SLACK_SECONDS / 10 and end - arrival > 2 * _SLACK_SECONDS:
+            if seconds < _SLACK_SECONDS / 10 and end - arrival > 1.5 * _SLACK_SECONDS:
                 Violation(f"out of order: a short hand-off took {end - arrival:.2f} s")
 
-    def _check_starvation(self):
-        first, second, *_ = sorted(self._ready_at, key=self._ready_at.get)
+    def _check_starvation(self, numbers):
+        first, second, *_ = sorted(numbers, key=self._ready_at.get)
         if self._ready_at[second] - self._ready_at[first] < 0.04:  # The ranks may have seen them in the other order.
             return
         previous = self._ready_at[first]

@@ -19,6 +19,7 @@ from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.serving.reporting import Reporter
 from kvferry.transfer.exchange.serving.suppliers import BlockSupplier
 from kvferry.transfer.exchange.serving.watches import Watches
+from kvferry.transfer.exchange.turns import Turns
 from kvferry.transfer.grants.arrivals import Arrivals
 from kvferry.transfer.send.block_sends import BlockPlanner
 from kvferry.types import DevicePath
@@ -280,3 +281,30 @@ def required_path_is_staged(_, __, why):
 @_replaces(BlockCredits, "explain", "staging of .* was not reported")
 def silent_staging(*_):
     pass
+
+
+@_replaces(Turns, "_is_behind", "out of order: the mean")
+def handoffs_share_the_link(*_):
+    return False
+
+
+@_replaces(Turns, "create", "out of order: a short")
+def turns_ignore_sizes(original, *arguments):
+    return structs.replace(original(*arguments), num_tokens=1)
+
+
+@_replaces(Turns, "admit", "starves")
+def overtaking_never_ends(original, turns, turn, *arguments):
+    turn.overtaken_bytes = 0
+    return original(turns, turn, *arguments)
+
+
+@_replaces(Turns, "_fills_link", "holds up the others")
+def any_peer_fills_the_link(_, turns, ahead, now):
+    return bool(ahead)
+
+
+@_replaces(Receiver, "_stamp_requests", "but reports")
+def wait_is_not_reported(original, receiver, segment, turn):
+    segment.load.idle_since = segment.posted_at
+    return original(receiver, segment, turn)

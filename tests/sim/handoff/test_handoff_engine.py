@@ -22,6 +22,11 @@ MAX_SEEDS = 400
 STEP_TOKENS = 16
 # The scenario that finds each bug, and a seed to try first. Other bugs are found by the first few random plans.
 FINDERS = {
+    "handoffs_share_the_link": ("full_link", 3),
+    "turns_ignore_sizes": ("full_link", 3),
+    "overtaking_never_ends": ("full_link", 1),
+    "any_peer_fills_the_link": ("full_link", 10),
+    "wait_is_not_reported": ("full_link", 3),
     "no_revocation_mark": ("preempted_while_read", 5),
     "fill_without_confirmation": ("preempted_while_read", 17),
     "fill_fails_before_quiescence": ("aborted_while_written", 6),

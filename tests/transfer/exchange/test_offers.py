@@ -4,11 +4,13 @@ import pytest
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import Grant, Ticket
+from kvferry.kvstore.daemon.rpc.connector import Outcomes
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.actions import Finish, Send
 from kvferry.transfer.exchange.offers import OfferTable
-from kvferry.transfer.exchange.sends import PushEnded, Respond
+from kvferry.transfer.exchange.sends import PushEnded, Respond, Tick
 from kvferry.transfer.exchange.serving.completion import find_share
+from kvferry.transfer.exchange.turns import Turns
 from kvferry.types import DevicePath
 from tests.fakes.transfer_engine import GRANT, LAYOUT, REPORT, TICKET
 
@@ -74,3 +76,20 @@ def test_the_response_that_completes_a_handoff_waits_for_its_metadata():
     response, *_ = table.handle(m.Pages(1, 0, 1, m.PageState.READY, (0,), metadata=b"token"), 0)
     assert response.answer.metadata == b"token"
     assert table.is_empty
+
+
+async def test_request_starts_out_of_turn_before_it_could_time_out_and_the_router_learns_of_both_waits(monkeypatch):
+    monkeypatch.setattr(Turns, "choose_part_bytes", lambda *_: 1)
+    table = OfferTable(TICKET.target, LAYOUT, 0)
+    for key, name in enumerate("abc"):
+        table.handle(m.Offer(key, name, (1,)), 0)
+        table.handle(m.Pages(key, 0, 1, m.PageState.READY, (0,)), 0)
+        request = m.Request(name, block_tokens=LAYOUT.block_tokens, num_blocks=1, num_readers=1, seconds=30, queue_seconds=80)
+        table.handle(Send(key, request, make_ticket(name)), 0)
+    assert [[push.call for push in table.handle(Tick(), now)] for now in (1, 9, 11)] == [[1], [], [2]]
+
+    response, *_ = table.handle(PushEnded(2, REPORT, None), 12)
+    outcomes = Outcomes()
+    outcomes.track(0, request, make_ticket("c"), lambda _: None)(response.answer)
+    report = await outcomes.get_handoff("c", None)
+    assert (report.queue_seconds, report.transfer_seconds) == (91, REPORT.transfer_seconds)

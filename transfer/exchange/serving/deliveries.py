@@ -202,7 +202,7 @@ class Deliveries:
             reports=(report,),
             metadata=offer.metadata if is_last or terms.awaits_metadata else b"",
             tokens=(verified.token,) if verified else (),
-            allows_offset=request.is_probe and allows_offset(self._layout, request),
+            allows_offset=allows_offset(self._layout, request),
         )
         self._requests.finish(send, answer)
         self._book.count_served(offer, share)

@@ -6,6 +6,7 @@ export const TTFT_STAGES = {
   retry: "category-4",
   tokenize: "category-6",
   prefill: "category-0",
+  link_queue: "category-5",
   transfer: "category-1",
   decode: "category-2",
 };

@@ -1,0 +1,99 @@
+"""The order of hand-offs on a modelled link at real sizes. tests/sim/handoff checks it through the ranks and sidecars."""
+
+from collections import Counter
+from statistics import mean
+
+import pytest
+
+from kvferry.transfer.exchange.turns import Turns
+
+GB = 10**9
+
+
+def run(jobs, limits=None, capacity=GB):
+    """Return when each job of (peer, tenant, bytes) ends. Peers share the link equally, up to their ``limits``."""
+    limits = limits or {}
+    turns = Turns()
+    unsent = {turns.create(n, str(n), peer, tenant, size, 15): size for n, (peer, tenant, size) in enumerate(jobs)}
+    parts = {}  # The bytes left of each (turn, size, start, bytes before it).
+    ends = [0.0] * len(jobs)
+    now = 0.0
+
+    def request(turn):
+        while unsent[turn] and (num_parts := sum(part[0] is turn for part in parts)) < 3:
+            size = min(unsent[turn], turns.choose_part_bytes(turn.peer) * (num_parts + 1) // 3)
+            if not turns.admit(turn, size, now):
+                break
+            parts[turn, size, now, unsent[turn]] = size
+            unsent[turn] -= size
+            turns.begin_part(turn, size, now)
+        turns.set_backlogged(turn, unsent[turn] > 0 and turn not in turns.waiting, now)
+
+    for turn in unsent:
+        request(turn)
+    while parts:
+        counts = Counter(part[0].peer for part in parts)
+        rates = {}
+        unused = capacity
+        for peer in sorted(counts, key=lambda peer: limits.get(peer, capacity)):
+            share = min(limits.get(peer, capacity), unused / (len(counts) - len(rates)))
+            rates[peer] = share / counts[peer]
+            unused -= share
+        step = min(0.1, *(left / rates[part[0].peer] for part, left in parts.items()))
+        now += step
+        for part in list(parts):
+            turn, size, start, _ = part
+            parts[part] -= step * rates[turn.peer]
+            if parts[part] < 1:
+                del parts[part]
+                ends[turn.owner] = now
+                turns.end_part(turn, size, now)
+                turns.measure(turn.peer, size, now - start, now)
+                request(turn)
+        for turn in turns.iterate_waiting():
+            request(turn)
+    assert turns.is_empty
+    return ends
+
+
+@pytest.mark.parametrize("num_peers", [1, 4, 12])
+def test_mean_completion_is_near_that_of_the_best_order(num_peers):
+    seconds = [2, 0.5, 1, 0.25] * 3
+    ends = run([(n % num_peers, "", int(each * GB)) for n, each in enumerate(seconds)])
+    best = [sum(sorted(seconds)[: n + 1]) for n in range(len(seconds))]
+    assert mean(ends) < 1.15 * mean(best)
+
+
+def test_ranks_with_links_of_different_speeds_finish_in_the_same_order():
+    jobs = [(0, "", size * GB // 4) for size in (4, 2, 2, 1, 3, 2)]
+    for capacity in (GB, 2 * GB):
+        ends = run(jobs, capacity=capacity)
+        assert sorted(range(len(jobs)), key=ends.__getitem__) == [3, 1, 2, 5, 4, 0]
+
+
+@pytest.mark.parametrize("share", [0.01, 0.1, 0.5])
+def test_slow_peer_leaves_the_rest_of_the_link_to_others(share):
+    jobs = [("slow", "", int(12 * share * GB)), ("fast", "", int(12 * (1 - share) * GB))]
+    assert run(jobs, {"slow": share * GB})[1] < 12 / 0.85
+
+
+@pytest.mark.parametrize("num_peers", [2, 8])
+def test_peers_that_fill_the_link_only_together_are_served_together(num_peers):
+    jobs = [(peer, "", 12 * GB // num_peers) for peer in range(num_peers)]
+    assert max(run(jobs, dict.fromkeys(range(num_peers), GB / num_peers))) < 12 / 0.85
+
+
+def test_short_handoffs_of_one_tenant_do_not_pass_those_of_another():
+    long, *_ = run([(0, "a", GB), *[(0, "b", GB // 2)] * 6])
+    assert long < 2.2
+
+
+def test_handoffs_with_a_silent_peer_do_not_time_out_one_after_another():
+    turns = Turns()
+    first, second, third = (turns.create(n, str(n), "peer", "", 1, max_silence=15) for n in range(3))
+    turns.begin_part(first, 10**7, 0)
+    assert not turns.admit(second, 10**7, 0)
+    assert turns.admit(second, 10**7, 1)
+    turns.begin_part(second, 10**7, 1)
+    assert not turns.admit(third, 10**7, 14)
+    assert turns.admit(third, 10**7, 16)
