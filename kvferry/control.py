@@ -195,6 +195,7 @@ class ReadBlocks:
         background: True if no request is waiting for the blocks.
         saved_seconds: Time saved per block by reading instead of recomputing, or None if unknown.
         namespace: The namespace of the keys, as far as the reader knows.
+        heads: If ``keys`` are those of several values instead of one chain, the first key of each.
     """
 
     ticket: Ticket
@@ -202,6 +203,7 @@ class ReadBlocks:
     background: bool = False
     saved_seconds: float | None = None
     namespace: Namespace = NO_NAMESPACE
+    heads: tuple[BlockKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,6 +389,7 @@ class Attached:
 
     ``attachment`` is the sequence number of the attachment within this daemon incarnation. The memory socket echoes it.
     In a shared pool, ``membership`` names the engine's holds for as long as any of its workers stays attached.
+    ``batches_values`` says that the pool reads and writes many values in one call.
     """
 
     address: NodeAddress
@@ -394,6 +397,7 @@ class Attached:
     arena_bytes: int
     attachment: int
     membership: int = 0
+    batches_values: bool = False
 
 
 @dataclass(frozen=True, slots=True)

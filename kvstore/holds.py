@@ -105,6 +105,7 @@ class Hold:
         retention_seconds: How long the stored blocks are protected from eviction after their release.
         is_unlinked: Some blocks were deleted from the cache while held, so even a block without a key may have other holders.
         is_joint: Several owners write parts of the unsealed blocks. Only the one that allocated them may seal them.
+        starts: The index in ``blocks`` at which each chain begins. A batch of values has one chain for each value.
     """
 
     since: float
@@ -118,6 +119,7 @@ class Hold:
     retention_seconds: float = 0.0
     is_unlinked: bool = False
     is_joint: bool = False
+    starts: Sequence[int] = (0,)
 
     def append(self, blocks: Sequence[BlockId]) -> None:
         """Add newly allocated blocks to those that the request holds. They get their keys only when they enter the cache."""

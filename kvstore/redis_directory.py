@@ -11,12 +11,23 @@ import math
 import secrets
 import time
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
 from kvferry.errors import OverloadedError, VersionMismatchError, Where
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.node_json import node_to_json
-from kvferry.kvstore.directory.placements import NOTHING, TAG_BYTES, InventoryDigest, InventoryReport, Replica, leading, replicas
+from kvferry.kvstore.directory.placements import (
+    NOTHING,
+    TAG_BYTES,
+    Holder,
+    InventoryDigest,
+    InventoryReport,
+    Replica,
+    group_by_tag,
+    leading,
+    replicas,
+)
 from kvferry.kvstore.directory.redis_check import can_cross_slots
 from kvferry.kvstore.directory.redis_link import RedisLink, RedisRefusedError, Script
 from kvferry.kvstore.directory.redis_nodes import ANNOUNCE, KEYS, PRUNE, WITHDRAW, NodeMirror, format_member, parse_member
@@ -152,21 +163,31 @@ class RedisDirectory:
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the nodes that store a prefix of ``keys``. This takes a script per hash slot, unless one can read them all."""
+        found = leading(read_lookup(*await self._look_up(keys, is_chain=True)))
+        return replicas((parse_member(self._tags[tag]), blocks) for tag, blocks in found.items() if tag in self._tags)
+
+    async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
+        results, positions = await self._look_up(keys, is_chain=False)
+        tags_at = dict(zip(chain.from_iterable(positions), chain.from_iterable(results), strict=True))
+        held = group_by_tag(keys, map(tags_at.get, range(len(keys))))
+        return tuple(Holder(parse_member(self._tags[tag]), tuple(held[tag])) for tag in held if tag in self._tags)
+
+    async def _look_up(self, keys: Sequence[BlockKey], *, is_chain: bool) -> tuple[Sequence[Any], list[list[int]]]:
+        """Run the scripts of :func:`lookup`. Return each one's result, and the indices of its keys."""
+
+        async def run() -> tuple[Sequence[Any], list[list[int]]]:
+            scripts, positions = lookup(keys, one_server=self._can_cross_slots and not self._link.is_cluster, is_chain=is_chain)
+            return await self._run_and_refresh_tags(scripts), positions
+
         try:
-            found = await self._locate(keys)
+            found = await run()
         except RedisRefusedError:
             self._can_cross_slots = False
-            found = await self._locate(keys)
+            found = await run()
         if not self._link.is_cluster and time.monotonic() >= self._next_slot_check:
             self._next_slot_check = time.monotonic() + _SLOT_CHECK_SECONDS
             self._can_cross_slots = await can_cross_slots(self._link)
         return found
-
-    async def _locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        scripts, positions = lookup(keys, one_server=self._can_cross_slots and not self._link.is_cluster)
-        results = await self._run_and_refresh_tags(scripts)
-        found = leading(read_lookup(results, positions))
-        return replicas((parse_member(self._tags[tag]), blocks) for tag, blocks in found.items() if tag in self._tags)
 
     async def close(self) -> None:
         """Close all connections."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -46,9 +47,10 @@ HEADER_BYTES = _HEADER.size
 # the put's timestamp, an ID of the entry that is independent of block size, and an "immutable" flag. Earlier kvferry releases
 # write zeros there, and ignore the fields.
 _VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")
+NEW_HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s8x{KEY_BYTES}s?7x")
+"""All fields that a client writes: the magic bytes, the size, the nonce, the ID and the flag."""
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
-ALIAS_START = 40
 _NO_ALIAS = bytes(KEY_BYTES)
 MARKER_BYTES = 4
 _MARKER_START = 8
@@ -65,19 +67,18 @@ class Header(NamedTuple):
     def parse(data: bytes) -> Header:
         magic, nbytes, nonce = _HEADER.unpack(data)
         if magic != HEAD_MAGIC:
-            raise ProtocolError("the stored value has an unknown format", hint="Delete it, or put it again.")
+            raise _make_format_error()
         return Header(nbytes, nonce)
 
     def pack(self) -> bytes:
         return _HEADER.pack(HEAD_MAGIC, *self)
 
     def count_blocks(self, block_bytes: int) -> int:
-        return -(-(HEADER_BYTES + self.nbytes) // block_bytes)
+        return count_blocks(self.nbytes, block_bytes)
 
     def list_keys(self, head: BlockKey, block_bytes: int) -> tuple[BlockKey, ...]:
         """Return the keys of all blocks across which a client's byte string is stored. ``head`` is the first block's key."""
-        seeds = (head + self.nonce + index.to_bytes(4, "little") for index in range(1, self.count_blocks(block_bytes)))
-        return head, *(BlockKey(hashlib.blake2b(seed, digest_size=KEY_BYTES).digest()) for seed in seeds)
+        return _hash_keys(head, self.nonce, self.count_blocks(block_bytes))
 
 
 class Version(NamedTuple):
@@ -120,6 +121,27 @@ class ListedValues:
     may_have_peers: bool = False
 
 
+def count_blocks(nbytes: int, block_bytes: int) -> int:
+    """Return the number of blocks that a value of ``nbytes`` occupies with its header."""
+    return -(-(HEADER_BYTES + nbytes) // block_bytes)
+
+
+def read_keys(
+    memory: memoryview, head: BlockKey, block: BlockId, block_bytes: int, max_blocks: int
+) -> tuple[int, tuple[BlockKey, ...]]:
+    """Return the size of the value that starts in ``block`` and its blocks' keys, or no keys if it exceeds ``max_blocks``.
+
+    Raises ProtocolError if no value starts there.
+    """
+    if block_bytes < HEADER_BYTES:
+        raise _make_format_error()
+    magic, nbytes, nonce = _HEADER.unpack_from(memory, block * block_bytes)
+    if magic != HEAD_MAGIC:
+        raise _make_format_error()
+    num_blocks = count_blocks(nbytes, block_bytes)
+    return nbytes, _hash_keys(head, nonce, num_blocks) if num_blocks <= max_blocks else ()
+
+
 def mark_head(key: BlockKey, marker: bytes) -> BlockKey:
     return BlockKey(key[:_MARKER_START] + marker + key[_MARKER_END:])
 
@@ -142,15 +164,31 @@ def read_version(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -
 
     Return None if that block is not the first of a value.
     """
+    return read_versions(arena, layout, (block,))[0]
+
+
+def read_versions(arena: npt.NDArray[np.uint8], layout: Layout, blocks: Sequence[BlockId]) -> list[Version | None]:
+    """Return the result of :func:`read_version` for each block."""
     block_bytes = layout.block_bytes
     if block_bytes < HEADER_BYTES or layout.order != CROSS_LAYER:
-        return None
-    magic, stamp, alias, is_immutable = _VERSION.unpack_from(arena.data, block * block_bytes)
-    return Version(stamp, None if alias == _NO_ALIAS else alias, is_immutable) if magic == HEAD_MAGIC else None
+        return [None] * len(blocks)
+    memory = arena.data
+    versions = []
+    for block in blocks:
+        magic, stamp, alias, is_immutable = _VERSION.unpack_from(memory, block * block_bytes)
+        versions.append(Version(stamp, None if alias == _NO_ALIAS else alias, is_immutable) if magic == HEAD_MAGIC else None)
+    return versions
 
 
 def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, stamp: int) -> None:
-    _STAMP.pack_into(arena.data, block * layout.block_bytes + _STAMP_START, stamp)
+    write_stamps(arena, layout, {block: stamp})
+
+
+def write_stamps(arena: npt.NDArray[np.uint8], layout: Layout, stamps: Mapping[BlockId, int]) -> None:
+    memory = arena.data
+    block_bytes = layout.block_bytes
+    for block, stamp in stamps.items():
+        _STAMP.pack_into(memory, block * block_bytes + _STAMP_START, stamp)
 
 
 def read_header(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Header | None:
@@ -161,3 +199,19 @@ def read_header(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) ->
     if layout.block_bytes < HEADER_BYTES or not is_head(arena, layout, block):
         return None
     return Header.parse(arena[block * layout.block_bytes :][:HEADER_BYTES].tobytes())
+
+
+def _hash_keys(head: BlockKey, nonce: bytes, num_blocks: int) -> tuple[BlockKey, ...]:
+    if num_blocks == 1:
+        return (head,)
+    keys = [head]
+    root = hashlib.blake2b(head + nonce, digest_size=KEY_BYTES)
+    for index in range(1, num_blocks):
+        state = root.copy()
+        state.update(index.to_bytes(4, "little"))
+        keys.append(BlockKey(state.digest()))
+    return tuple(keys)
+
+
+def _make_format_error() -> ProtocolError:
+    return ProtocolError("the stored value has an unknown format", hint="Delete it, or put it again.")

@@ -600,6 +600,182 @@ class DeleteBlocksResponse(_message.Message):
 Global___DeleteBlocksResponse: _TypeAlias = DeleteBlocksResponse  # noqa: Y015
 
 @_typing.final
+class LeaseValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    HEADS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
+    ONLY_SIZES_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    namespace: _builtins.str
+    """As in AcquireRequest."""
+    retention_seconds: _builtins.float
+    only_sizes: _builtins.bool
+    """Hold and return no blocks."""
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The key of each value's first block."""
+
+    def __init__(
+        self,
+        *,
+        owner: _builtins.str = ...,
+        heads: _abc.Iterable[_builtins.bytes] | None = ...,
+        namespace: _builtins.str = ...,
+        retention_seconds: _builtins.float = ...,
+        only_sizes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "namespace", b"namespace", "only_sizes", b"only_sizes", "owner", b"owner", "retention_seconds", b"retention_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseValuesRequest: _TypeAlias = LeaseValuesRequest  # noqa: Y015
+
+@_typing.final
+class LeaseValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZES_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Each value's size in bytes. It is -1 for a miss, and -2 if the value is to be requested again after the release."""
+
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The blocks of the values that have a size, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        blocks: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseValuesResponse: _TypeAlias = LeaseValuesResponse  # noqa: Y015
+
+@_typing.final
+class ReserveValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    HEADS_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    namespace: _builtins.str
+    """As in ReserveRequest."""
+    retention_seconds: _builtins.float
+    key_salt: _builtins.str
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In bytes."""
+
+    def __init__(
+        self,
+        *,
+        owner: _builtins.str = ...,
+        heads: _abc.Iterable[_builtins.bytes] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        namespace: _builtins.str = ...,
+        retention_seconds: _builtins.float = ...,
+        key_salt: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "key_salt", b"key_salt", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReserveValuesRequest: _TypeAlias = ReserveValuesRequest  # noqa: Y015
+
+@_typing.final
+class ReserveValuesResponse(_message.Message):
+    """As LeaseValuesResponse, with the size -3 for a value whose head exists."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZES_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        blocks: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReserveValuesResponse: _TypeAlias = ReserveValuesResponse  # noqa: Y015
+
+@_typing.final
+class CommitValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    HEADS_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The heads that got blocks, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        owner: _builtins.str = ...,
+        heads: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "owner", b"owner"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommitValuesRequest: _TypeAlias = CommitValuesRequest  # noqa: Y015
+
+@_typing.final
+class CommitValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The heads of the values that were not stored, because another version arrived during the call."""
+
+    def __init__(
+        self,
+        *,
+        refused: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CommitValuesResponse: _TypeAlias = CommitValuesResponse  # noqa: Y015
+
+@_typing.final
 class ListValuesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2282,6 +2458,7 @@ class ReadBlocksRequest(_message.Message):
     SAVED_SECONDS_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    HEADS_FIELD_NUMBER: _builtins.int
     saved_seconds: _builtins.float
     """Estimated time per block saved by reading instead of recomputing, which limits the time spent on disk reads. Absent if the
     caller has no estimate.
@@ -2298,6 +2475,10 @@ class ReadBlocksRequest(_message.Message):
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Block keys in token order. Both nodes must use the same block size."""
 
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If the keys are a response of FindValues instead of one chain, the first key of each value."""
+
     def __init__(
         self,
         *,
@@ -2306,10 +2487,11 @@ class ReadBlocksRequest(_message.Message):
         saved_seconds: _builtins.float | None = ...,
         background: _builtins.bool = ...,
         namespace: _builtins.str = ...,
+        heads: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "background", b"background", "keys", b"keys", "namespace", b"namespace", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "background", b"background", "heads", b"heads", "keys", b"keys", "namespace", b"namespace", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__saved_seconds: _TypeAlias = _typing.Literal["saved_seconds"]  # noqa: Y015
     _WhichOneofArgType__saved_seconds: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds"]  # noqa: Y015
@@ -2342,6 +2524,56 @@ class ReadBlocksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadBlocksResponse: _TypeAlias = ReadBlocksResponse  # noqa: Y015
+
+@_typing.final
+class FindValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    MAX_BLOCKS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    max_blocks: _builtins.int
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """As in LeaseValuesRequest."""
+
+    def __init__(
+        self,
+        *,
+        heads: _abc.Iterable[_builtins.bytes] | None = ...,
+        namespace: _builtins.str = ...,
+        max_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "max_blocks", b"max_blocks", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindValuesRequest: _TypeAlias = FindValuesRequest  # noqa: Y015
+
+@_typing.final
+class FindValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """All keys of each value that was found, beginning with its head."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindValuesResponse: _TypeAlias = FindValuesResponse  # noqa: Y015
 
 @_typing.final
 class CopyPromptRequest(_message.Message):
@@ -2661,11 +2893,14 @@ class AttachResponse(_message.Message):
     ARENA_BYTES_FIELD_NUMBER: _builtins.int
     ATTACHMENT_FIELD_NUMBER: _builtins.int
     MEMBERSHIP_FIELD_NUMBER: _builtins.int
+    BATCHES_VALUES_FIELD_NUMBER: _builtins.int
     arena_bytes: _builtins.int
     attachment: _builtins.int
     """The session's sequence number in this incarnation. The memory socket echoes it."""
     membership: _builtins.int
     """With an engine_id, the number that names the engine's holds for as long as any of its workers stays attached."""
+    batches_values: _builtins.bool
+    """The pool serves LeaseValues, ReserveValues and CommitValues. Its framed socket carries them, ProbeBlocks and DeleteBlocks."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -2678,10 +2913,11 @@ class AttachResponse(_message.Message):
         arena_bytes: _builtins.int = ...,
         attachment: _builtins.int = ...,
         membership: _builtins.int = ...,
+        batches_values: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "batches_values", b"batches_values", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,6 +106,11 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksResponse.FromString,
                 _registered_method=True)
+        self.FindValues = channel.unary_unary(
+                '/kvferry.v1.DaemonService/FindValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.FromString,
+                _registered_method=True)
         self.CopyPrompt = channel.unary_stream(
                 '/kvferry.v1.DaemonService/CopyPrompt',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.CopyPromptRequest.SerializeToString,
@@ -243,6 +248,13 @@ class DaemonServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindValues(self, request, context):
+        """Return the block keys of values that ReadBlocks can send from memory.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CopyPrompt(self, request, context):
         """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy.
         """
@@ -357,6 +369,11 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.ReadBlocks,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksResponse.SerializeToString,
+            ),
+            'FindValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.SerializeToString,
             ),
             'CopyPrompt': grpc.unary_stream_rpc_method_handler(
                     servicer.CopyPrompt,
@@ -780,6 +797,33 @@ class DaemonService(object):
             _registered_method=True)
 
     @staticmethod
+    def FindValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/FindValues',
+            kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def CopyPrompt(request,
             target,
             options=(),
@@ -1042,6 +1086,21 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.FromString,
                 _registered_method=True)
+        self.LeaseValues = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/LeaseValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.LeaseValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.LeaseValuesResponse.FromString,
+                _registered_method=True)
+        self.ReserveValues = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/ReserveValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ReserveValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReserveValuesResponse.FromString,
+                _registered_method=True)
+        self.CommitValues = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/CommitValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.FromString,
+                _registered_method=True)
         self.ListValues = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/ListValues',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
@@ -1189,6 +1248,27 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LeaseValues(self, request, context):
+        """Restore values and hold them for reading until Release. This call and the next two take 1 to 256 distinct heads.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReserveValues(self, request, context):
+        """Hold new blocks for each value whose head is neither in memory nor on disk.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CommitValues(self, request, context):
+        """Cache the written values under the keys that their headers give, and release the owner's blocks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListValues(self, request, context):
         """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed.
         """
@@ -1295,6 +1375,21 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.DeleteBlocks,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.SerializeToString,
+            ),
+            'LeaseValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.LeaseValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.LeaseValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.LeaseValuesResponse.SerializeToString,
+            ),
+            'ReserveValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReserveValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReserveValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ReserveValuesResponse.SerializeToString,
+            ),
+            'CommitValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.CommitValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.SerializeToString,
             ),
             'ListValues': grpc.unary_unary_rpc_method_handler(
                     servicer.ListValues,
@@ -1794,6 +1889,87 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/DeleteBlocks',
             kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LeaseValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/LeaseValues',
+            kvferry_dot_proto_dot_daemon__pb2.LeaseValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.LeaseValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReserveValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/ReserveValues',
+            kvferry_dot_proto_dot_daemon__pb2.ReserveValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.ReserveValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CommitValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/CommitValues',
+            kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

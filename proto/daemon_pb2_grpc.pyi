@@ -67,6 +67,8 @@ class DaemonServiceStub:
     """
     ReadBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ReadBlocksRequest, _daemon_pb2.ReadBlocksResponse]
     """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
+    FindValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FindValuesRequest, _daemon_pb2.FindValuesResponse]
+    """Return the block keys of values that ReadBlocks can send from memory."""
     CopyPrompt: _grpc.UnaryStreamMultiCallable[_daemon_pb2.CopyPromptRequest, _daemon_pb2.CopyPromptResponse]
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]
@@ -119,6 +121,8 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """
     ReadBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ReadBlocksRequest, _daemon_pb2.ReadBlocksResponse]  # type: ignore[assignment]
     """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
+    FindValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FindValuesRequest, _daemon_pb2.FindValuesResponse]  # type: ignore[assignment]
+    """Return the block keys of values that ReadBlocks can send from memory."""
     CopyPrompt: _aio.UnaryStreamMultiCallable[_daemon_pb2.CopyPromptRequest, _daemon_pb2.CopyPromptResponse]  # type: ignore[assignment]
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]  # type: ignore[assignment]
@@ -254,6 +258,14 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
 
     @_abc_1.abstractmethod
+    def FindValues(
+        self,
+        request: _daemon_pb2.FindValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.FindValuesResponse, _abc.Awaitable[_daemon_pb2.FindValuesResponse]]:
+        """Return the block keys of values that ReadBlocks can send from memory."""
+
+    @_abc_1.abstractmethod
     def CopyPrompt(
         self,
         request: _daemon_pb2.CopyPromptRequest,
@@ -356,6 +368,12 @@ class AttachmentServiceStub:
     """Report for each key whether this host has its block. Nothing is held or restored."""
     DeleteBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.DeleteBlocksRequest, _daemon_pb2.DeleteBlocksResponse]
     """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
+    LeaseValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.LeaseValuesRequest, _daemon_pb2.LeaseValuesResponse]
+    """Restore values and hold them for reading until Release. This call and the next two take 1 to 256 distinct heads."""
+    ReserveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ReserveValuesRequest, _daemon_pb2.ReserveValuesResponse]
+    """Hold new blocks for each value whose head is neither in memory nor on disk."""
+    CommitValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]
+    """Cache the written values under the keys that their headers give, and release the owner's blocks."""
     ListValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
@@ -412,6 +430,12 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Report for each key whether this host has its block. Nothing is held or restored."""
     DeleteBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.DeleteBlocksRequest, _daemon_pb2.DeleteBlocksResponse]  # type: ignore[assignment]
     """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
+    LeaseValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.LeaseValuesRequest, _daemon_pb2.LeaseValuesResponse]  # type: ignore[assignment]
+    """Restore values and hold them for reading until Release. This call and the next two take 1 to 256 distinct heads."""
+    ReserveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ReserveValuesRequest, _daemon_pb2.ReserveValuesResponse]  # type: ignore[assignment]
+    """Hold new blocks for each value whose head is neither in memory nor on disk."""
+    CommitValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]  # type: ignore[assignment]
+    """Cache the written values under the keys that their headers give, and release the owner's blocks."""
     ListValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]  # type: ignore[assignment]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
@@ -573,6 +597,30 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.DeleteBlocksResponse, _abc.Awaitable[_daemon_pb2.DeleteBlocksResponse]]:
         """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
+
+    @_abc_1.abstractmethod
+    def LeaseValues(
+        self,
+        request: _daemon_pb2.LeaseValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.LeaseValuesResponse, _abc.Awaitable[_daemon_pb2.LeaseValuesResponse]]:
+        """Restore values and hold them for reading until Release. This call and the next two take 1 to 256 distinct heads."""
+
+    @_abc_1.abstractmethod
+    def ReserveValues(
+        self,
+        request: _daemon_pb2.ReserveValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.ReserveValuesResponse, _abc.Awaitable[_daemon_pb2.ReserveValuesResponse]]:
+        """Hold new blocks for each value whose head is neither in memory nor on disk."""
+
+    @_abc_1.abstractmethod
+    def CommitValues(
+        self,
+        request: _daemon_pb2.CommitValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.CommitValuesResponse, _abc.Awaitable[_daemon_pb2.CommitValuesResponse]]:
+        """Cache the written values under the keys that their headers give, and release the owner's blocks."""
 
     @_abc_1.abstractmethod
     def ListValues(

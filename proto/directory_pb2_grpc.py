@@ -60,6 +60,11 @@ class DirectoryServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
                 _registered_method=True)
+        self.LocateEach = channel.unary_unary(
+                '/kvferry.v1.DirectoryService/LocateEach',
+                request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateEachRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateEachResponse.FromString,
+                _registered_method=True)
 
 
 class DirectoryServiceServicer(object):
@@ -101,6 +106,13 @@ class DirectoryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LocateEach(self, request, context):
+        """Return the nodes that cache any of 1 to 256 unrelated keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DirectoryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -128,6 +140,11 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
                     servicer.Locate,
                     request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.SerializeToString,
+            ),
+            'LocateEach': grpc.unary_unary_rpc_method_handler(
+                    servicer.LocateEach,
+                    request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateEachRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateEachResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -266,6 +283,33 @@ class DirectoryService(object):
             '/kvferry.v1.DirectoryService/Locate',
             kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
             kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LocateEach(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DirectoryService/LocateEach',
+            kvferry_dot_proto_dot_directory__pb2.LocateEachRequest.SerializeToString,
+            kvferry_dot_proto_dot_directory__pb2.LocateEachResponse.FromString,
             options,
             channel_credentials,
             insecure,

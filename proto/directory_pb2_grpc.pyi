@@ -43,6 +43,8 @@ class DirectoryServiceStub:
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
     """Return the nodes that cache a prefix of a key chain."""
+    LocateEach: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]
+    """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
 @_typing.type_check_only
 class DirectoryServiceAsyncStub(DirectoryServiceStub):
@@ -59,6 +61,8 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
     """Return the nodes that cache a prefix of a key chain."""
+    LocateEach: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]  # type: ignore[assignment]
+    """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
 class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
     """The embedded directory. Its entries are soft state and expire unless they are renewed."""
@@ -102,5 +106,13 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_directory_pb2.LocateResponse, _abc.Awaitable[_directory_pb2.LocateResponse]]:
         """Return the nodes that cache a prefix of a key chain."""
+
+    @_abc_1.abstractmethod
+    def LocateEach(
+        self,
+        request: _directory_pb2.LocateEachRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_directory_pb2.LocateEachResponse, _abc.Awaitable[_directory_pb2.LocateEachResponse]]:
+        """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
 def add_DirectoryServiceServicer_to_server(servicer: DirectoryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -63,6 +63,7 @@ class DirectoryService:
             (api.LIST_NODES, self.nodes),
             (api.REPORT_INVENTORY, self.report),
             (api.LOCATE, self.locate),
+            (api.LOCATE_EACH, lambda keys, _: self._directory.locate_each(keys)),
         ]
 
     async def announce(self, request: Announce, _: rpc.Call) -> Empty:

@@ -14,7 +14,7 @@ from typing import Protocol
 from kvferry.clock import Clock
 from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.directory.placements import NOTHING, InventoryDigest, InventoryReport, Placements, Replica
+from kvferry.kvstore.directory.placements import NOTHING, Holder, InventoryDigest, InventoryReport, Placements, Replica
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 
@@ -45,6 +45,9 @@ class Directory(Protocol):
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the registered nodes that store a prefix of the blocks ``keys``, longest prefix first, in one round trip."""
+
+    async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
+        """Return the registered nodes that store any of ``keys``. A router of release 0.6 or earlier raises ProtocolError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,10 @@ class EmbeddedDirectory:
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         self._forget_expired()
         return self._placements.locate(keys)
+
+    async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
+        self._forget_expired()
+        return self._placements.locate_each(keys)
 
     def _forget_expired(self) -> None:
         now = self._clock.now()

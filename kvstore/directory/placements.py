@@ -42,6 +42,14 @@ _RECLAIM_BATCH = 2_000
 
 
 @dataclass(frozen=True, slots=True)
+class Holder:
+    """A node, and those of the requested keys that it stores."""
+
+    address: NodeAddress
+    keys: tuple[BlockKey, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Replica:
     """A node that stores the first ``blocks`` blocks (at least one) of a requested key chain."""
 
@@ -81,6 +89,15 @@ def key_bits(key: BlockKey) -> int:
 def split(tags: bytes) -> frozenset[bytes]:
     """Split a byte string into its 4-byte IDs (tags), each of which identifies a node that stores the block."""
     return frozenset(_TAG.findall(tags))
+
+
+def group_by_tag(keys: Sequence[BlockKey], holders: Iterable[bytes | None]) -> dict[bytes, list[BlockKey]]:
+    """Return the keys that each node stores, by the node's ID (tag). ``holders`` has each key's concatenated tags."""
+    held: dict[bytes, list[BlockKey]] = {}
+    for key, tags in zip(keys, holders, strict=True):
+        for tag in split(tags) if tags else ():
+            held.setdefault(tag, []).append(key)
+    return held
 
 
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
@@ -172,6 +189,11 @@ class Placements:
             ends.append(ends[-1] + len(list(run)))
         num_runs = leading(map(split, holders))
         return replicas([(self._valid[tag].address, ends[num]) for tag, num in num_runs.items() if tag in self._valid])
+
+    def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
+        """Return the nodes that store any of ``keys``."""
+        held = group_by_tag(keys, map(self._holders.get, keys))
+        return tuple(Holder(self._valid[tag].address, tuple(held[tag])) for tag in held if tag in self._valid)
 
     def forget(self, address: NodeAddress) -> None:
         """Hide all of a node's blocks from lookups in O(1). Their index entries are freed later, in batches."""

@@ -112,6 +112,14 @@ end
 if before then found[#found + 1] = same; found[#found + 1] = before end
 return found
 """
+# This script returns the tags of each key, and does not stop at a key without any.
+_LOOK_UP_EACH = """
+local found = {}
+for i, bucket in ipairs(KEYS) do
+  found[i] = redis.call('HGET', bucket, string.sub(ARGV[1], i * 14 - 13, i * 14)) or ''
+end
+return found
+"""
 # This Lua script lists a batch of a departed node's block keys, so that its directory entries can be deleted. KEYS[2] onward are
 # the Redis hashes that hold those block keys. The script reads whole hashes until it has ARGV[2] block keys, and returns the
 # number of hashes read and the block keys. KEYS[1] is a lock that keeps other nodes from starting the same clean-up, and is
@@ -195,7 +203,7 @@ def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, f
     return InventoryDigest(blocks, xor), used, any(full for *_, full in answers)
 
 
-def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script], list[list[int]]]:
+def lookup(keys: Sequence[BlockKey], *, one_server: bool, is_chain: bool = True) -> tuple[list[Script], list[list[int]]]:
     """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers."""
     buckets: dict[int, list[bytes]] = defaultdict(list)
     positions: dict[int, list[int]] = defaultdict(list)
@@ -204,8 +212,9 @@ def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script],
         group = 0 if one_server else partition
         buckets[group].append(bucket)
         positions[group].append(position)
+    source = _LOOK_UP if is_chain else _LOOK_UP_EACH
     scripts = [
-        Script(_LOOK_UP, buckets[group], (b"".join(keys[position][:14] for position in positions[group]),)) for group in positions
+        Script(source, buckets[group], (b"".join(keys[position][:14] for position in positions[group]),)) for group in positions
     ]
     return scripts, list(positions.values())
 

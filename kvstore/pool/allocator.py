@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from types import MappingProxyType
 
 from kvferry.common.protocol.block_tables import to_mask
@@ -338,6 +339,12 @@ class BlockPool:
         if num_found < len(chain):
             self.policy.count_miss(chain, num_found)
 
+    def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
+        """Tell :attr:`predictor` and the eviction policy that a request has missed the values with these heads."""
+        self.predictor.count_lookup(heads, 0, self._now)
+        for head in heads:
+            self.policy.count_miss((head,), 0)
+
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline at which ``owner``, such as a transfer, loses its blocks.
 
@@ -396,6 +403,58 @@ class BlockPool:
             known[place] = key
             parents.append(known[place - 1] if place else hold.after)
         self._table.store(blocks, keys, parents, places, self._now)
+
+    def share_chains(
+        self, owner: OwnerId, chains: Sequence[Sequence[BlockKey]], now: float, namespace: Namespace, *, counts: bool
+    ) -> tuple[BlockId, ...]:
+        """Hold several values, each a chain of keys, for reading, and return their blocks. Hold none if any is missing.
+
+        Raises ProtocolError if ``owner`` already holds blocks, or if a key is repeated.
+        """
+        state = self._get_initial_state(owner, None)
+        starts = []
+        keys: list[BlockKey] = []
+        for chain in chains:
+            starts.append(len(keys))
+            keys += chain
+        blocks = self._find_prefix(owner, keys, now)
+        if len(blocks) < len(keys):
+            return ()
+        hold = self._create_hold(owner, state, blocks, keys, None, now, namespace, counts=counts)
+        hold.starts = starts
+        self.policy.expect_values()
+        return tuple(blocks)
+
+    def seal_chains(self, owner: OwnerId, chains: Mapping[int, Sequence[BlockKey]]) -> None:
+        """Publish the new blocks of ``owner`` as values. ``chains`` has each one's keys, by its first block's index.
+
+        Raises ProtocolError if a key is stored or repeated, or if the owner has stored blocks.
+        """
+        hold = self._step(owner, HoldEvent.USED)
+        blocks: list[BlockId] = []
+        keys: list[BlockKey] = []
+        parents: list[BlockKey | None] = []
+        places: list[int] = []
+        for start, chain in chains.items():
+            blocks += hold.blocks[start : start + len(chain)]
+            keys += chain
+            parents.append(None)
+            parents += chain[:-1]
+            places += range(len(chain))
+        are_new = len(set(blocks)) == len(set(keys)) == self.find(keys).count(None) == len(keys)
+        if not are_new or hold.shared or any(hold.keys):
+            raise ProtocolError(f"{owner} cannot seal {len(chains)} chains", why="each needs new blocks and new keys")
+        for start, chain in chains.items():
+            hold.keys[start : start + len(chain)] = chain
+        hold.starts = sorted(chains)
+        self.policy.expect_values()
+        self._table.store(blocks, keys, parents, places, self._now)
+
+    def chains_of(self, owner: OwnerId) -> list[tuple[BlockKey, ...]]:
+        """Return the result of :meth:`keys_of`, split into the owner's chains."""
+        hold = self._holds.get(owner, _NO_HOLD)
+        bounds = pairwise((*hold.starts, len(hold.keys)))
+        return [tuple(filter(None, hold.keys[start:end])) for start, end in bounds]
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
         """Record which sliding-window or recurrent-state blocks (``keys``) a hybrid model needs to reuse a cached prefix.

@@ -12,12 +12,13 @@ from kvferry.common.protocol.pool_lists import ListPools, PoolList
 from kvferry.errors import Stage
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey
-from kvferry.kvstore.directory.placements import InventoryDigest, Replica
+from kvferry.kvstore.directory.placements import Holder, InventoryDigest, Replica
 from kvferry.kvstore.order.messages import Erasure, RecentErase, RemovedValues
+from kvferry.kvstore.value_batches import HeldValues
 from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.node import NodeStatus
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
-from kvferry.proto.codec import messages, order
+from kvferry.proto.codec import messages, order, values
 from kvferry.proto.codec.derive import derive
 from kvferry.proto.codec.rpc import Rpc, Wire
 from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
@@ -114,6 +115,7 @@ EVICT_PROMPT = _define(_DAEMON, "EvictPrompt", messages.EVICT_PROMPT, int)
 DRAIN = _define(_DAEMON, "Drain", messages.DRAIN, control.DrainProgress)
 TAKE_OVER = _define(_DAEMON, "TakeOver", messages.TAKE_OVER, Ticket, Stage.GRANT)
 READ_BLOCKS = _define(_DAEMON, "ReadBlocks", messages.READ_BLOCKS, control.BlocksRead, Stage.PREFILL)
+FIND_VALUES = _define(_DAEMON, "FindValues", values.FIND_VALUES, values.FOUND_VALUES)
 COPY_PROMPT = _define(_DAEMON, "CopyPrompt", control.CopyPrompt, control.CopyProgress)
 FETCH_BLOCKS = _define(_DAEMON, "FetchBlocks", messages.FETCH_BLOCKS, int)
 PREFETCH = _define(_DAEMON, "Prefetch", messages.PREFETCH, control.Empty)
@@ -139,6 +141,9 @@ RESERVE_PART = _define(_ATTACHMENT, "ReservePart", messages.RESERVE_PART, messag
 COMMIT = _define(_ATTACHMENT, "Commit", messages.COMMIT, control.Empty)
 PROBE_BLOCKS = _define(_ATTACHMENT, "ProbeBlocks", messages.PROBE_BLOCKS, bytes)
 DELETE_BLOCKS = _define(_ATTACHMENT, "DeleteBlocks", messages.DELETE_BLOCKS, int)
+LEASE_VALUES = _define(_ATTACHMENT, "LeaseValues", values.LEASE_VALUES, HeldValues)
+RESERVE_VALUES = _define(_ATTACHMENT, "ReserveValues", values.RESERVE_VALUES, HeldValues)
+COMMIT_VALUES = _define(_ATTACHMENT, "CommitValues", values.COMMIT_VALUES, tuple[BlockKey, ...])
 LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 
@@ -163,3 +168,4 @@ WITHDRAW = _define(_DIRECTORY, "Withdraw", NodeAddress, control.Empty)
 LIST_NODES = _define(_DIRECTORY, "ListNodes", control.Empty, messages.NODES)
 REPORT_INVENTORY = _define(_DIRECTORY, "ReportInventory", messages.REPORT_INVENTORY, InventoryDigest)
 LOCATE = _define(_DIRECTORY, "Locate", messages.LOCATE, tuple[Replica, ...])
+LOCATE_EACH = _define(_DIRECTORY, "LocateEach", values.LOCATE_EACH, tuple[Holder, ...])

@@ -57,9 +57,13 @@ _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2:
 _HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {4: api.RECEIVE, 5: api.PUSH, 6: api.HAND_OVER, 7: api.PULL}
 # Only a sidecar that can share a store pool serves these methods on the framed socket.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
+# Only a sidecar that reports ``batches_values`` serves these.
+_BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {12: api.LEASE_VALUES, 13: api.RESERVE_VALUES, 14: api.COMMIT_VALUES}
+_DELETE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {15: api.DELETE_BLOCKS}
 # Calls of these methods carry a timeout and metadata, and can be cancelled.
-_CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS
-_METHODS = _STORE_METHODS | _CONTEXT_METHODS
+_CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS | _DELETE_METHODS
+_METHODS = _STORE_METHODS | _BATCH_METHODS | _CONTEXT_METHODS
+_VALUE_METHODS = frozenset(each.method for each in (*_BATCH_METHODS.values(), api.DELETE_BLOCKS, api.PROBE_BLOCKS))
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
 _CONTEXT = struct.Struct("<dHH")  # The fields are the timeout, and the sizes of the route and trace headers that follow.
@@ -79,8 +83,10 @@ class _Tag(IntEnum):
 _KNOWN_TAGS = frozenset((*_METHODS, *_Tag))
 
 
-def has_tag(method: rpc.Rpc[Any, Any]) -> bool:
-    """Return whether the framed socket of every release can carry ``method``."""
+def has_tag(method: rpc.Rpc[Any, Any], *, batches_values: bool = False) -> bool:
+    """Return whether the framed socket can carry ``method`` in every release, or in those that report ``batches_values``."""
+    if method.method in _VALUE_METHODS:
+        return batches_values
     return method.method in _TAGS and _TAGS[method.method] not in _INDEX_METHODS
 
 

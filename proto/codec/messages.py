@@ -185,6 +185,7 @@ READ_BLOCKS = derive(
     control.ReadBlocks,
     (lambda m: m.keys and m.ticket.grant.request, "a read needs a request ID and at least one key"),
     namespace=read_name,
+    heads=read_keys,
 )
 FETCH_BLOCKS = derive(
     daemon_pb2.FetchBlocksRequest,

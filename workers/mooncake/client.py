@@ -96,10 +96,11 @@ class MooncakeClient(Client):
     def _lease(self, heads: Sequence[BlockKey], results: Sequence[object]) -> None:
         with self._lock:
             self._expire_leases()
+            now = time.monotonic()
             for head, result in zip(heads, results, strict=True):
                 self._read_at.pop(head, None)
                 if result is not None:
-                    self._read_at[head] = time.monotonic()
+                    self._read_at[head] = now
 
     def _expire_leases(self) -> None:
         while self._read_at and next(iter(self._read_at.values())) <= time.monotonic() - _LEASE_SECONDS:

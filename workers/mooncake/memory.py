@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import threading
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -26,33 +26,63 @@ class HostBuffers:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._spans: list[_Span] = []  # The sorted list of buffers is replaced instead of changed, so that readers need no lock.
+        # The buffers by address, in ascending order. The dict is replaced instead of changed, so that readers need no lock.
+        self._buffers: dict[int, Bytes] = {}
 
     def register(self, address: int, nbytes: int) -> None:
         if nbytes <= 0:
             raise InvalidRequestError("a buffer must not be empty")
         _require_host(_list_writable_spans(), address, nbytes)
         with self._lock:
-            if any(start < address + nbytes and address < end for start, end in self._spans):
+            if any(start < address + nbytes and address < start + len(buffer) for start, buffer in self._buffers.items()):
                 raise InvalidRequestError("the buffer overlaps one that is registered")
-            self._spans = sorted([*self._spans, (address, address + nbytes)])
+            buffers = self._buffers | {int(address): _view(address, nbytes)}
+            self._buffers = dict(sorted(buffers.items()))
 
     def unregister(self, address: int) -> None:
         with self._lock:
-            if len(others := [span for span in self._spans if span[0] != address]) == len(self._spans):
+            if address not in self._buffers:
                 raise InvalidRequestError("no buffer is registered at that address")
-            self._spans = others
+            self._buffers = {start: buffer for start, buffer in self._buffers.items() if start != address}
 
     def view(self, addresses: Sequence[Sequence[int]], sizes: Sequence[Sequence[int]]) -> list[list[Bytes]]:
         """Return the buffers of each value, without the empty ones."""
         if list(map(len, addresses)) != list(map(len, sizes)):
             raise InvalidRequestError("each pointer needs one size")
-        values = [[pair for pair in zip(*each, strict=True) if pair[1]] for each in zip(addresses, sizes, strict=True)]
-        if unregistered := [pair for value in values for pair in value if not _covers(self._spans, *pair)]:
-            writable = _list_writable_spans()
-            for address, nbytes in unregistered:
-                _require_host(writable, address, nbytes)
-        return [[_view(*pair) for pair in value] for value in values]
+        view = self._make_viewer()
+        values = []
+        for pointers, lengths in zip(addresses, sizes, strict=True):
+            parts = list(map(view, pointers, lengths))
+            values.append(list(filter(len, parts)) if 0 in lengths else parts)
+        return values
+
+    def view_each(self, addresses: Sequence[int], sizes: Sequence[int]) -> list[Bytes]:
+        """Return the buffer at each address."""
+        if len(addresses) != len(sizes):
+            raise InvalidRequestError("each pointer needs one size")
+        return list(map(self._make_viewer(), addresses, sizes))
+
+    def _make_viewer(self) -> Callable[[int, int], Bytes]:
+        """Return a function that views an address and a size. It reads the process's memory map at most once."""
+        buffers = self._buffers
+        starts = list(buffers)
+        writable: list[_Span] = []
+
+        def view(address: int, nbytes: int) -> Bytes:
+            if index := bisect_right(starts, address):
+                start = starts[index - 1]
+                offset = int(address) - start
+                registered = buffers[start][offset : offset + int(nbytes)]
+                if len(registered) == nbytes:
+                    return registered
+            if not nbytes:
+                return np.empty(0, np.uint8)
+            if not writable:
+                writable.extend(_list_writable_spans())
+            _require_host(writable, address, nbytes)
+            return _view(address, nbytes)
+
+        return view
 
 
 def _view(address: int, nbytes: int) -> Bytes:

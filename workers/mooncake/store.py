@@ -113,7 +113,7 @@ class MooncakeDistributedStore:
         """
 
         def put(client: MooncakeClient) -> list[int]:
-            latest = dict(zip(keys, self._view(keys, _as_table(buffer_ptrs), _as_table(sizes)), strict=True))
+            latest = dict(zip(keys, self._view_whole(keys, buffer_ptrs, sizes), strict=True))
             return self._add(client, keys, [latest[key] for key in keys])
 
         return self._call_batch(keys, put)
@@ -133,13 +133,13 @@ class MooncakeDistributedStore:
 
     def batch_get_into(self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int]) -> list[int]:
         """Copy each value to the start of its buffer, and return its size."""
-        return self._read_into(keys, _as_table(buffer_ptrs), _as_table(sizes), operator.le)
+        return self._read_into(keys, lambda: self._view_whole(keys, buffer_ptrs, sizes), operator.le)
 
     def batch_get_into_multi_buffers(
         self, keys: Sequence[str], all_buffer_ptrs: _Table, all_sizes: _Table, prefer_alloc_in_same_node: bool = False
     ) -> list[int]:
         """Copy each value to buffers that it fills exactly, and return its size."""
-        return self._read_into(keys, all_buffer_ptrs, all_sizes, operator.eq)
+        return self._read_into(keys, lambda: self._view(keys, all_buffer_ptrs, all_sizes), operator.eq)
 
     def get_size(self, key: str) -> int:
         return self._call(lambda client: client.find([key])[0] or _OBJECT_NOT_FOUND)
@@ -177,22 +177,26 @@ class MooncakeDistributedStore:
             codes = {key: self._call(operator.methodcaller("add", {key: value})) or _OK for key, value in valid.items()}
         return [codes[key] if key and count_bytes(value) else _INVALID_PARAMS for key, value in pairs]
 
-    def _read_into(self, keys: Sequence[str], pointers: _Table, sizes: _Table, fits: Callable[[int, int], bool]) -> list[int]:
+    def _read_into(self, keys: Sequence[str], view: Callable[[], Sequence[Parts]], fits: Callable[[int, int], bool]) -> list[int]:
         def get_code(nbytes: int | None, room: int) -> int:
             if nbytes is None:
                 return _OBJECT_NOT_FOUND
             return nbytes if fits(nbytes, room) else _INVALID_PARAMS if nbytes > room else _TRANSFER_FAIL
 
         def read(client: MooncakeClient) -> list[int]:
-            outs = self._view(keys, pointers, sizes)
+            outs = view()
             return list(map(get_code, client.read_into(keys, outs, fits), map(count_bytes, outs)))
 
         return self._call_batch(keys, read)
 
     def _view(self, keys: Sequence[str], pointers: _Table, sizes: _Table) -> Sequence[Parts]:
-        if len(keys) != len(pointers):
-            raise InvalidRequestError(f"got {len(keys)} keys, but buffers for {len(pointers)}")
+        _require_buffers(keys, len(pointers))
         return self._buffers.view(pointers, sizes)
+
+    def _view_whole(self, keys: Sequence[str], pointers: Sequence[int], sizes: Sequence[int]) -> Sequence[Parts]:
+        """View values that have one buffer each."""
+        _require_buffers(keys, len(pointers))
+        return [(buffer,) for buffer in self._buffers.view_each(pointers, sizes)]
 
     def _get_client(self) -> MooncakeClient:
         if (client := self._client) is None:
@@ -213,5 +217,6 @@ class MooncakeDistributedStore:
         return [result] * len(keys) if isinstance(result := self._call(work), int) else result
 
 
-def _as_table(numbers: Sequence[int]) -> _Table:
-    return [[number] for number in numbers]
+def _require_buffers(keys: Sequence[str], num_values: int) -> None:
+    if len(keys) != num_values:
+        raise InvalidRequestError(f"got {len(keys)} keys, but buffers for {num_values}")

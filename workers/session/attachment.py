@@ -84,6 +84,7 @@ class SidecarChannel:
     _grpc: grpc.aio.Channel
     _framed: FramedChannel | None
     _peer: str
+    _batches_values: bool = False
 
     async def call(self, method: rpc.Rpc[Any, R], request: object, seconds: float) -> R:
         if framed := self._get_framed(method):
@@ -120,7 +121,7 @@ class SidecarChannel:
         await self._grpc.close()
 
     def _get_framed(self, method: rpc.Rpc[Any, Any]) -> FramedChannel | None:
-        return self._framed if has_tag(method) else None
+        return self._framed if has_tag(method, batches_values=self._batches_values) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +144,7 @@ class Attachment:
     calls: SidecarChannel = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "calls", SidecarChannel(self.channel, self.framed, self.daemon))
+        object.__setattr__(self, "calls", SidecarChannel(self.channel, self.framed, self.daemon, self.attached.batches_values))
 
     @property
     def daemon(self) -> str:

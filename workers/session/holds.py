@@ -12,6 +12,7 @@ from kvferry.common.backports import Self
 from kvferry.control import Acquire, Lease, ReservePart, Seal
 from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.value_batches import CommitValues, HeldValues, LeaseValues, ReserveValues
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, member_owner
 from kvferry.workers.session.attachment import Attachment
@@ -134,6 +135,23 @@ class Hold:
         await self._ask_until_admitted(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
         self._may_hold = False
 
+    async def lease_values(self, *, only_sizes: bool) -> tuple[int, ...]:
+        """Hold values whose heads are ``self.keys`` for reading. Return each one's size, or a code of ``value_batches``."""
+        request = LeaseValues(self._owner, self.keys, self._namespace, self._retention_seconds, only_sizes)
+        seconds = _CALL_SECONDS if len(self.keys) == 1 else 2 * _CALL_SECONDS  # A batch may first be read from a peer.
+        return self._keep(await self._ask_until_admitted(api.LEASE_VALUES, request, seconds))
+
+    async def reserve_values(self, sizes: Sequence[int], key_salt: str) -> tuple[int, ...]:
+        """Reserve blocks for values whose heads are ``self.keys``. Return each one's size, or a code of ``value_batches``."""
+        request = ReserveValues(self._owner, self.keys, tuple(sizes), self._namespace, self._retention_seconds, key_salt)
+        return self._keep(await self._ask_until_admitted(api.RESERVE_VALUES, request))
+
+    async def commit_values(self, heads: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
+        """Publish the written values and release their blocks. Return the heads of those that must be written again."""
+        refused = await self._ask_until_admitted(api.COMMIT_VALUES, CommitValues(self._owner, tuple(heads)))
+        self._may_hold = False
+        return refused
+
     async def release(self) -> None:
         """End the blocks' protection from eviction, and wait for the sidecar to confirm.
 
@@ -142,6 +160,11 @@ class Hold:
         """
         await self._ask(api.RELEASE, self._owner)
         self._may_hold = False
+
+    def _keep(self, held: HeldValues) -> tuple[int, ...]:
+        self.blocks = held.blocks
+        self._may_hold = bool(held.blocks)
+        return held.sizes
 
     async def _ask(self, method: rpc.Rpc[Any, T], request: object, seconds: float = _CALL_SECONDS) -> T:
         self._may_hold = True

@@ -8,7 +8,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from statistics import median
 
@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.store.config import BenchStoreConfig, Peer
-from kvferry.bench.store.contenders import Contender, Kvferry, KvferryMooncake, Mooncake, Redis
+from kvferry.bench.store.contenders import Contender, Kvferry, KvferryMooncake, KvferryMooncakePeer, Mooncake, Redis
 from kvferry.common.values import format_size
 from kvferry.errors import InternalError
 from kvferry.workers.device.pages import Bytes
@@ -31,16 +31,21 @@ _PEERS: dict[Peer, Callable[[ExitStack, Bytes], Contender]] = {
     Peer.MOONCAKE_LOCAL: partial(Mooncake, is_local=True),
     Peer.REDIS: Redis,
     Peer.KVFERRY_MOONCAKE: KvferryMooncake,
+    Peer.KVFERRY_MOONCAKE_PEER: KvferryMooncakePeer,
 }
 
 
 @dataclass(frozen=True, slots=True)
 class StoreRow:
-    """Each store's median throughput in GB/s (10⁹ bytes) for one operation and block size."""
+    """Each store's median throughput in GB/s (10⁹ bytes) for one operation and block size.
+
+    An operation that moves no data has ``microseconds`` per key instead, for the stores with Mooncake's API.
+    """
 
     op: str
     block_bytes: int
     gbps: dict[str, float]
+    microseconds: dict[str, float] = field(default_factory=dict)
 
 
 def run(config: BenchStoreConfig) -> int:
@@ -49,12 +54,14 @@ def run(config: BenchStoreConfig) -> int:
     if config.json:
         print(json.dumps([asdict(row) for row in rows], indent=2))
         return 0
-    table = Table("op", "block", *rows[0].gbps, box=box.SIMPLE, caption="GB/s (kvferry's speed-up)")
+    table = Table("op", "block", *rows[0].gbps, box=box.SIMPLE, caption="GB/s (kvferry's speed-up), or time per key")
     for row in rows:
-        ours, *others = row.gbps.values()
-        table.add_row(
-            row.op, format_size(row.block_bytes), f"{ours:.2f}", *(f"{each:.2f} ({ours / each:.1f}x)" for each in others)
-        )
+        if row.gbps:
+            ours, *others = row.gbps.values()
+            cells = [f"{ours:.2f}", *(f"{each:.2f} ({ours / each:.1f}x)" for each in others)]
+        else:
+            cells = [f"{row.microseconds[name]:.0f} µs" if name in row.microseconds else "" for name in rows[0].gbps]
+        table.add_row(row.op, format_size(row.block_bytes), *cells)
     Console().print(table)
     return 0
 
@@ -64,7 +71,7 @@ def _measure(config: BenchStoreConfig, size: int) -> list[StoreRow]:
     data = np.random.default_rng(0).integers(0, 256, (num_blocks, size), np.uint8)
     buffer = data.copy()
     batches = [slice(first, first + config.batch) for first in range(0, num_blocks, config.batch)]
-    rates: dict[str, dict[str, list[float]]] = {"put": defaultdict(list), "get": defaultdict(list)}
+    seconds: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with ExitStack() as stack:
         stores: dict[str, Contender] = {"kvferry": Kvferry(stack, buffer)}
         for peer in config.against:
@@ -73,14 +80,31 @@ def _measure(config: BenchStoreConfig, size: int) -> list[StoreRow]:
             keys = [f"{number}-{block}" for block in range(num_blocks)]
             buffer[:, 0] = data[:, 0] = number % 255 + 1  # An earlier round's block must not pass for this one's.
             for name, store in stores.items():
-                for op, call in ("put", store.put), ("get", store.get):
-                    if op == "get":
-                        buffer.fill(0)
-                    started = time.perf_counter()
-                    for rows in batches:
-                        call(keys[rows], rows)
-                    rates[op][name].append(data.nbytes / (time.perf_counter() - started) / 1e9)
+                seconds["put"][name].append(_time_per_key(store.put, keys, batches))
+                buffer.fill(0)
+                if isinstance(store, KvferryMooncakePeer):
+                    store.wait_for_directory()
+                seconds["get"][name].append(_time_per_key(store.get, keys, batches))
                 if not all(map(np.array_equal, buffer, data)):
                     raise InternalError(f"{name} returned other data than was stored")
+                if config.all_calls and isinstance(store, Mooncake):
+                    seconds["exists"][name].append(_time_per_key(store.find, keys, batches))
+                    seconds["absent"][name].append(_time_per_key(store.miss, keys, batches))
+                    seconds["remove"][name].append(_time_per_key(store.remove, keys, batches[:1]))
                 store.clear()
-    return [StoreRow(op, size, {name: median(each[_WARM_UP_ROUNDS:]) for name, each in rates[op].items()}) for op in rates]
+    return [_summarize(op, size, by_store) for op, by_store in seconds.items()]
+
+
+def _time_per_key(call: Callable[[list[str], slice], None], keys: list[str], batches: list[slice]) -> float:
+    started = time.perf_counter()
+    for rows in batches:
+        call(keys[rows], rows)
+    elapsed = time.perf_counter() - started
+    return elapsed / sum(len(keys[rows]) for rows in batches)
+
+
+def _summarize(op: str, size: int, seconds: dict[str, list[float]]) -> StoreRow:
+    medians = {name: median(each[_WARM_UP_ROUNDS:]) for name, each in seconds.items()}
+    if op in ("put", "get"):
+        return StoreRow(op, size, {name: size / each / 1e9 for name, each in medians.items()})
+    return StoreRow(op, size, {}, {name: each * 1e6 for name, each in medians.items()})

@@ -20,6 +20,7 @@ class Peer(Enum):
     MOONCAKE_LOCAL = "mooncake-local"
     REDIS = "redis"
     KVFERRY_MOONCAKE = "kvferry-mooncake"
+    KVFERRY_MOONCAKE_PEER = "kvferry-mooncake-peer"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -29,11 +30,13 @@ class BenchStoreConfig(Common):
     against: tuple[Peer, ...] = _workload(
         (),
         "Stores to compare with. mooncake: its segment is in another process, over TCP. mooncake-local: its segment is in the "
-        "calling process. redis: over a Unix socket. kvferry-mooncake: Mooncake's calls, served by a kvferry sidecar.",
+        "calling process. redis: over a Unix socket. kvferry-mooncake: Mooncake's calls, served by a kvferry sidecar. "
+        "kvferry-mooncake-peer: the same, but each get fetches its values from another pool of that sidecar.",
         some_of(*Peer),
     )
     sizes: tuple[int, ...] = _workload((64 << 10, 1 << 20), "Block sizes.", size_list, positive=True)
     batch: int = _workload(128, "Blocks per call. The default is that of SGLang's HiCache.", positive=True)
     total: int = _workload(256 << 20, "Bytes to put and get per round, rounded up to whole batches.", parse_size, positive=True)
     rounds: int = _workload(5, "Number of rounds after the warm-up. Each store runs once per round.", positive=True)
+    all_calls: bool = _workload(False, "Also time Mooncake's lookups of stored and absent keys, and its single removes.")
     json: bool = option(False, "Print the results as JSON.", group="output")

@@ -86,6 +86,17 @@ class Mooncake:
     def get(self, keys: list[str], rows: slice) -> None:
         _check(self._store.batch_get_into(keys, self._addresses[rows], [self._size] * len(keys)))
 
+    def find(self, keys: list[str], _: slice) -> None:
+        if set(self._store.batch_is_exist(keys)) != {1}:
+            raise InternalError("a stored key does not exist")
+
+    def miss(self, keys: list[str], _: slice) -> None:
+        if any(self._store.batch_is_exist([f"{key}-absent" for key in keys])):
+            raise InternalError("a key that was never stored exists")
+
+    def remove(self, keys: list[str], _: slice) -> None:
+        _check([self._store.remove(key, force=True) for key in keys])
+
     def clear(self) -> None:
         self._store.remove_all(force=True)
 
@@ -100,6 +111,32 @@ class KvferryMooncake(Mooncake):
         _start_server(stack, build_module_command("kvferry.cli", "daemon", *flags), f"{folder}/control.sock")
         set_foreign_variables({"KVFERRY_SOCKET_DIR": folder, "KVFERRY_MOONCAKE_NAMESPACE": "bench"})
         self._set_up(stack, MooncakeDistributedStore(), buffer)
+
+
+class KvferryMooncakePeer(KvferryMooncake):
+    """Puts into one pool and reads from another, which fetches the values as it would from another sidecar of its host."""
+
+    def __init__(self, stack: ExitStack, buffer: Bytes) -> None:
+        super().__init__(stack, buffer)
+        self._writer = self._store
+        set_foreign_variables({"KVFERRY_MOONCAKE_OPTIONS": '{"local_rank": 1}'})
+        try:
+            self._set_up(stack, MooncakeDistributedStore(), buffer)
+        finally:
+            set_foreign_variables({"KVFERRY_MOONCAKE_OPTIONS": ""})
+
+    def put(self, keys: list[str], rows: slice) -> None:
+        _check(self._writer.batch_put_from(keys, self._addresses[rows], [self._size] * len(keys)))
+
+    def wait_for_directory(self) -> None:
+        """Wait until the reader can find all that was put. A pool reports its keys to the directory in order."""
+        last = f"last-{time.monotonic_ns()}"
+        _check([self._writer.put(last, b"value")])
+        deadline = time.monotonic() + _START_SECONDS
+        while self._store.is_exist(last) != 1:
+            if time.monotonic() > deadline:
+                raise InternalError("a pool has not reported its values to the directory")
+            time.sleep(0.05)
 
 
 class Redis:

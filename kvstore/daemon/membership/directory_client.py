@@ -10,6 +10,7 @@ from kvferry.control import Announce, Empty
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
+from kvferry.kvstore.directory.placements import Holder
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import NodeAddress
@@ -58,6 +59,9 @@ class GrpcDirectory:
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         return await rpc.call(self._channel, api.LOCATE, keys, self._call_seconds, self._peer)
+
+    async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
+        return await rpc.call(self._channel, api.LOCATE_EACH, tuple(keys), self._call_seconds, self._peer)
 
     async def close(self) -> None:
         await self._channel.close()

@@ -9,13 +9,12 @@ first block of each prefix or value there.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
 
-from kvferry.errors import PeerUnavailableError, Where
+from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
@@ -25,7 +24,7 @@ from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
-from kvferry.kvstore.value_heads import Version, read_header, read_version, write_stamp
+from kvferry.kvstore.value_heads import Version, read_header, read_version, read_versions, write_stamp, write_stamps
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.transfer.regions import Bytes
@@ -112,27 +111,33 @@ class Gate:
         return disk.may_have(head) or store.count_prefix((head,)) > 0
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
-        """Timestamp a value that a client has just stored, which makes it the latest version of its key.
+        """Do :meth:`stamp_puts` for one value, unless the pool has not cached its first block, ``block``."""
+        return self._node.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))
 
-        Return whether the caller must wait for the put's record to reach a disk (:meth:`save_put`) before it acknowledges the
-        put.
+    def stamp_puts(self, heads: Sequence[BlockKey]) -> bool:
+        """Timestamp values that a client has just stored, which makes each the latest version of its key.
+
+        Return whether the caller must wait for their records to reach a disk (:meth:`save_put`) before it acknowledges the puts.
         """
         order = self._order
         store = self._node.generation.store
-        arena = self._get_arena()
-        version = read_version(arena, store.layout, block)
-        if version is None or version.stamp or store.find((head,)) != (block,):
-            return False
-        keys = (head,) if version.alias is None else (head, version.alias)
-        replaces = self._node.disk is not None and max(map(order.puts.find, keys)) > max(map(order.deletes.find, keys))
-        stamp = order.clock.stamp()
-        write_stamp(arena, store.layout, block, stamp)
-        for key in keys:
-            order.record(order.puts, key, stamp, self.origin)
-        if self._node.disk is None or version.is_immutable:
-            return replaces
-        has_lease = order.lease.admit(stamp)
-        return replaces or not has_lease or self._may_replace_unlogged_copy(keys)
+        has_disk = self._node.disk is not None
+        must_save = False
+        stamps = {}
+        changes = []
+        for head, block, version in self._read_versions(store, heads):
+            if version is None or version.stamp:
+                continue
+            stamp = order.clock.stamp()
+            stamps[block] = stamp
+            changes.append((head, stamp))
+            if version.alias is not None:
+                changes.append((version.alias, stamp))
+            if has_disk:
+                must_save |= self._must_save(head, version, stamp)
+        write_stamps(self._get_arena(), store.layout, stamps)
+        order.record(order.puts, changes, self.origin)
+        return must_save
 
     async def save_put(self) -> None:
         """Wait until the log entry for a client's latest put is durable on disk.
@@ -187,9 +192,14 @@ class Gate:
         order = self._order
         stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
         stamp = order.clock.stamp()
-        for head in heads:
-            if (block := stored.get(head)) is None or block.pin is not Pin.HARD:
-                order.record(order.deletes, head, stamp, self.origin)
+        unpinned = [head for head in heads if (block := stored.get(head)) is None or block.pin is not Pin.HARD]
+        order.record(order.deletes, [(head, stamp) for head in unpinned], self.origin)
+
+    def require_caught_up(self) -> None:
+        """Raise OverloadedError while the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
+        exchange = self._order.exchange
+        if exchange is not None and exchange.was_frozen:
+            raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
     def read_version(self, key: BlockKey) -> Version | None:
         """Read the version, including the put timestamp, from the header of a value that a client has stored.
@@ -216,20 +226,13 @@ class Gate:
         order = self._order
         if order.is_empty or (store := self._node.store_or_none) is None:
             return False
-        version = self.read_version(key)
-        if version is not None and self._is_replaced(store, key, version):
-            return True
-        if not order.floors or (block := store.peek(key)) is None:
-            return False
-        tenant = hash_tenant(namespace or block.namespace)
-        for floor in order.floors.select(store.weights, tenant, key if version else None):
-            if version is not None and version.stamp < floor.get_stamp(key):
-                return True
-            if block.stored_at <= order.erased_at.get(floor.scope, -math.inf) and key not in floor.kept_heads:
-                is_later = block.stored_at > order.issued_by[floor.scope] + _ERASE_SECONDS
-                if not is_later or store.copied_at[block.id] >= block.stored_at:
-                    return True
-        return False
+        return self._is_stale(store, key, self.read_version(key), namespace)
+
+    def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> dict[BlockKey, BlockId]:
+        """Return the block of each of ``heads`` that is in memory and not dead."""
+        store = self._node.last_generation.store
+        found = self._read_versions(store, heads)
+        return {head: block for head, block, version in found if not self._is_stale(store, head, version, namespace)}
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
         """Evict a KV prefix or a client's byte string from memory if it is stale: overwritten, deleted or erased.
@@ -299,21 +302,68 @@ class Gate:
         A value is a byte string that a client has stored and may since have replaced or deleted. ``key`` and ``block`` identify
         its first block.
         """
+        if self._node.last_generation.store.find((key,)) == (block,):
+            self.check_arrivals((key,), NO_NAMESPACE, is_source_current=is_source_current)
+
+    def check_arrivals(self, heads: Sequence[BlockKey], namespace: Namespace, *, is_source_current: bool) -> None:
+        """Do :meth:`check_arrival` for several values that have just been cached."""
         store = self._node.last_generation.store
-        if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
-            return
-        if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
-            disk = self._node.disk
-            # The copy from the peer may be stale, so evict it. If the local disk may have its own, possibly valid, copy, evict
-            # only from memory (Removal.NEEDED). Otherwise delete the key from both memory and disk (Removal.ASKED).
-            why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
-            store.ask(lambda pool, _: pool.evict((key,), why))
-        elif version.stamp:
-            self._order.note_put(key, version.stamp)
-        else:
-            # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown. Otherwise
-            # a later read from the local disk would use the time of the disk write, and the entry would look newer than it is.
-            write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
+        for key, block, version in self._read_versions(store, heads):
+            if version is None:
+                continue
+            if self._is_stale(store, key, version, namespace) or self._is_doubtful(
+                key, version, is_source_current=is_source_current
+            ):
+                disk = self._node.disk
+                # The copy from the peer may be stale, so evict it. If the local disk may have its own, possibly valid, copy,
+                # evict only from memory (Removal.NEEDED). Otherwise delete the key from both memory and disk (Removal.ASKED).
+                why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
+                _evict(store, key, why)
+            elif version.stamp:
+                self._order.note_put(key, version.stamp)
+            else:
+                # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown.
+                # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
+                # than it is.
+                write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
+
+    def _read_versions(self, store: Store, heads: Sequence[BlockKey]) -> Iterable[tuple[BlockKey, BlockId, Version | None]]:
+        """Return each of ``heads`` that is in memory, with its block and its version."""
+        blocks = {head: block for head, block in zip(heads, store.find(heads), strict=True) if block is not None}
+        versions = read_versions(self._get_arena(), store.layout, list(blocks.values()))
+        return zip(blocks, blocks.values(), versions, strict=True)
+
+    def _is_stale(self, store: Store, key: BlockKey, version: Version | None, namespace: Namespace) -> bool:
+        order = self._order
+        if version is not None and self._is_replaced(store, key, version):
+            return True
+        if not order.floors:
+            return False
+        if not namespace:
+            if (block := store.peek(key)) is None:
+                return False
+            namespace = block.namespace
+        for floor in order.floors.select(store.weights, hash_tenant(namespace), key if version else None):
+            if version is not None and version.stamp < floor.get_stamp(key):
+                return True
+            erased_at = order.erased_at.get(floor.scope)
+            if erased_at is None or (block := store.peek(key)) is None:
+                continue
+            if block.stored_at <= erased_at and key not in floor.kept_heads:
+                is_later = block.stored_at > order.issued_by[floor.scope] + _ERASE_SECONDS
+                if not is_later or store.copied_at[block.id] >= block.stored_at:
+                    return True
+        return False
+
+    def _must_save(self, head: BlockKey, version: Version, stamp: int) -> bool:
+        """Return whether a put that is about to be logged must reach a disk before it is acknowledged."""
+        order = self._order
+        keys = (head,) if version.alias is None else (head, version.alias)
+        replaces = max(map(order.puts.find, keys)) > max(map(order.deletes.find, keys))
+        if version.is_immutable:
+            return replaces
+        has_lease = order.lease.admit(stamp)
+        return replaces or not has_lease or self._may_replace_unlogged_copy(keys)
 
     def _may_replace_unlogged_copy(self, keys: Sequence[BlockKey]) -> bool:
         """Return whether overwriting the key-value entry stored under ``keys`` may leave its old version on another disk.
@@ -366,3 +416,7 @@ class Gate:
 
     def _get_arena(self) -> Bytes:
         return self._node.last_generation.regions.memory(_ARENA_REGION)
+
+
+def _evict(store: Store, key: BlockKey, why: Removal) -> None:
+    store.ask(lambda pool, _: pool.evict((key,), why))

@@ -38,7 +38,7 @@ class OrderStorage(Protocol):
     def is_complete(self) -> bool: ...
     async def wait_until_loaded(self) -> None: ...
     async def reopen(self, directories: Sequence[Path]) -> None: ...
-    def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None: ...
+    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None: ...
     def hurry(self) -> None: ...
     async def save(self) -> str: ...
 
@@ -157,13 +157,16 @@ class Order:
             self.disk_gaps[name] = DiskGaps(self.clock.stamp() if is_new else 0)
         return self.disk_gaps[name]
 
-    def record(self, log: ChangeLog, head: BlockKey, stamp: int, origin: int) -> None:
-        """Log a client's put or delete before the pool acknowledges it. ``stamp`` must be a new timestamp from ``clock``."""
-        log.append(head, stamp, origin)
-        self.log_id = self.log_id or stamp
-        self.last_recorded = stamp
+    def record(self, log: ChangeLog, changes: Sequence[tuple[BlockKey, int]], origin: int) -> None:
+        """Log a client's puts or deletes before the pool acknowledges them. Each has a head and a new stamp from ``clock``."""
+        if not changes:
+            return
+        for head, stamp in changes:
+            log.append(head, stamp, origin)
+            self.log_id = self.log_id or stamp
+            self.last_recorded = stamp
         if self.storage is not None:
-            self.storage.write_recent(head, stamp, is_delete=log is self.deletes)
+            self.storage.write_recent(changes, is_delete=log is self.deletes)
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:

@@ -100,13 +100,25 @@ class RecentChanges:
             if len(used := slots[slots % 2 == parity]):
                 self._slots[parity] = int(used[-1]) + 2
 
-    def add(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
-        slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
-        self._slots[is_delete] = slot + 2
+    def add(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
+        records = [files.encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
+        while records:
+            slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
+            num_fitting = min(len(records), _RECENT_RECORDS - slot // 2)
+            self._slots[is_delete] = slot + 2 * num_fitting
+            self._write(records[:num_fitting], slot * RECORD_BYTES)
+            del records[:num_fitting]
+
+    def _write(self, records: Sequence[bytes], offset: int) -> None:
+        """Write to every other slot from ``offset`` on, in one system call that rewrites the slots between them unchanged."""
+        nbytes = (2 * len(records) - 1) * RECORD_BYTES
         try:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-            os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
+            data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
+            for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
+                data[start : start + RECORD_BYTES] = record
+            os.pwrite(self._fd, data, offset)
         # A failed write to this crash-recovery file is tolerable, because the put or delete is also recorded on the disk tiers
         # and peers. It is not logged, because the sidecar already logs an error if it cannot save its state file in the same
         # directory.
@@ -199,12 +211,12 @@ class Storage:
             copy.changed.set()
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
 
-    def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
-        """Log a client's put or delete to a file at once, so that the old value stays invalid if the sidecar crashes.
+    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
+        """Log a client's puts or deletes to a file at once, so that the old values stay invalid if the sidecar crashes.
 
-        ``head`` is the key of the value's first block, and ``stamp`` is the operation's timestamp.
+        Each change has the key of the value's first block, and the operation's timestamp.
         """
-        self.recent.add(head, stamp, is_delete=is_delete)
+        self.recent.add(changes, is_delete=is_delete)
 
     def hurry(self) -> None:
         """Start writing the latest records of puts, deletes and erases to disk now, instead of waiting to batch them."""

@@ -156,6 +156,17 @@ class CachePool(BasePool):
         self._sweep_within(seconds)
         return blocks
 
+    def retain(self, owner: OwnerId, seconds: float) -> None:
+        """Protect the blocks of ``owner`` from eviction for ``seconds`` after their release, up to the pool's limit."""
+        if allowed := min(seconds, self.max_retention_seconds):
+            self.generation.store.ask(lambda pool, _: pool.retain(owner, allowed))
+
+    def probe(self, keys: Sequence[BlockKey]) -> list[bool]:
+        """Return whether each block is in memory or on an open disk."""
+        disk = (self.disk.index() if self.disk else None) or ()
+        found = self.last_generation.store.find(keys)
+        return [block is not None or key in disk for key, block in zip(keys, found, strict=True)]
+
     def is_dead(self, key: BlockKey) -> bool:
         """Return whether the block under ``key`` is still in memory although its data has been replaced, deleted or erased."""
         return self.gate.is_dead(key)
@@ -221,6 +232,9 @@ class CachePool(BasePool):
             return False
         block = self.generation.store.ask(lambda pool, _: pool.stored().get(key))
         return block is None or block.writer is None
+
+    def omit_being_deleted(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
+        return keys if self._deletions.is_empty else [key for key in keys if not self.is_being_deleted(key)]
 
     def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
         """Stop hiding ``keys`` from lookups, now that an attempt to delete their blocks has ended.

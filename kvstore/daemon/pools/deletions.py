@@ -25,6 +25,10 @@ class Deletions:
     def __init__(self) -> None:
         self._until: dict[BlockKey, float] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._until
+
     def begin(self, keys: Iterable[BlockKey], now: float) -> None:
         self._until = {key: until for key, until in self._until.items() if until > now} | dict.fromkeys(keys, now + _SECONDS)
 

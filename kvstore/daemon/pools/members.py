@@ -80,7 +80,8 @@ class Members:
             # that number in the ID of each block allocation, so that the sidecar can free those blocks when the engine leaves. A
             # prefill or decode worker gets 0, because the router chooses its allocation IDs.
             names_holds = worker.engine_id or worker.role is Role.STORE
-            yield session, replace(attached, membership=engine.membership if names_holds else 0)
+            membership = engine.membership if names_holds else 0
+            yield session, replace(attached, membership=membership, batches_values=worker.role is Role.STORE)
         finally:
             engine.num_workers -= 1
             if not engine.num_workers:

@@ -178,11 +178,15 @@ class Store:
         could hit an incomplete block.
         """
         with self._lock:
-            self._ledger.require_adopted(owner)
-            if any(self.layout.windows) or (self._void and self._is_void(owner)):
-                return
-            self._pool.pass_time(self._clock.now())
-            self._pool.seal(owner, blocks, keys, after)
+            if self._prepare_seal(owner):
+                self._pool.seal(owner, blocks, keys, after)
+
+    def seal_chains(self, owner: OwnerId, chains: Mapping[int, Sequence[BlockKey]]) -> bool:
+        """Do :meth:`BlockPool.seal_chains`. Return False if nothing was cached, as when the tenant has been erased meanwhile."""
+        with self._lock:
+            if may_seal := self._prepare_seal(owner):
+                self._pool.seal_chains(owner, chains)
+            return may_seal
 
     def seal_copies(
         self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None
@@ -578,6 +582,12 @@ class Store:
         with self._lock:
             self._pool.check_invariants()
             self._grants.check_invariants()
+
+    def _prepare_seal(self, owner: OwnerId) -> bool:
+        """Advance the pool's clock, and return whether the blocks of ``owner`` may enter the cache."""
+        self._ledger.require_adopted(owner)
+        self._pool.pass_time(self._clock.now())
+        return not any(self.layout.windows) and not self._is_void(owner)
 
     def _is_void(self, owner: OwnerId) -> bool:
         return owner in self._void and bool(self._pool.blocks_of(owner)) and self._pool.held_since(owner) == self._void[owner]

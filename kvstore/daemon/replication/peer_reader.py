@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -17,7 +17,7 @@ from random import Random
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.control import ReadBlocks
-from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, StaleGrantError
+from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
@@ -109,6 +109,11 @@ class StripedRead:
             self._parts[first].held.close()
 
 
+def compute_timeout(nbytes: int) -> float:
+    """Return the seconds that a peer has to send ``nbytes``."""
+    return _BASE_SECONDS + nbytes / _SLOWEST_BYTES_PER_SECOND
+
+
 class PeerReader:
     """Fills a pool's cache misses by reading the blocks from other sidecars. Event loop only."""
 
@@ -146,6 +151,31 @@ class PeerReader:
             # The first block was discarded on arrival, because the peer that sent it had an outdated copy. Try the other peers.
             offers = [offer for offer in offers if offer.peer is not reading.first_peer]
 
+    async def find_holders(self, keys: Sequence[BlockKey]) -> list[tuple[NodeInfo, Sequence[BlockKey]]] | None:
+        """Return each usable peer that has any of ``keys`` with those that it has, best peer first.
+
+        Return None if the directory runs an earlier release, which can only look up chains.
+        """
+        held: dict[NodeAddress, Sequence[BlockKey]] = {}
+        is_supported = True
+
+        async def locate() -> list[Replica]:
+            nonlocal is_supported
+            try:
+                held.update((each.address, each.keys) for each in await self._directory.locate_each(keys))
+            except ProtocolError:
+                is_supported = False
+            return [Replica(address, len(found)) for address, found in held.items()]
+
+        sources = await self._find_sources(locate) if self._node.lifecycle.takes_work else []
+        return [(info, held[info.address]) for info, _ in sources] if is_supported else None
+
+    def note_failure(self, peer: NodeInfo, error: KvferryError) -> None:
+        """Skip a peer for a while after a read from it has failed."""
+        if isinstance(error, DeadlineExceededError):
+            self._node.stalls.suspect(peer.endpoint.tcp)
+        self._start_cooldown(peer.address, error)
+
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Fetch the prompt's blocks [first, end) from peer sidecars, but only as far as that is faster than recomputing."""
         # Normally the range is split among several peers. If it exceeds half of the local pool, use only one, because the pool
@@ -181,9 +211,8 @@ class PeerReader:
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
-                self._node.stalls.suspect(stripe.peer.endpoint.tcp)
                 self._node.costs.read(peer, stripe.end - stripe.first, self._clock.now() - started)
-            self._start_cooldown(peer, error)
+            self.note_failure(stripe.peer, error)
             why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
             num_cached = stripe.first
             detail = f"{peer}: {error.what}"
@@ -202,7 +231,7 @@ class PeerReader:
         keys = reading.keys[first : stripe.end]
         there = stripe.first - first
         request = name_copy("read", node, next(self._numbers))
-        seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
+        seconds = compute_timeout(len(keys) * reading.store.layout.block_bytes)
         seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
         with ExitStack() as held:
             ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace, is_source_current=is_current))
@@ -234,28 +263,38 @@ class PeerReader:
 
     async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
         """Return the peers that cache more of the prefix ``keys`` than the ``stored`` local blocks, longest prefix first."""
+
+        async def locate() -> list[Replica]:
+            # Look up only the missing blocks. A pool evicts a prefix from its end, so a peer that has those has the earlier ones.
+            return [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
+
+        sources = await self._find_sources(locate)
+        host = self._node.endpoint.host
+        pace = self._node.costs
+        return [
+            Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == host)
+            for info, blocks in sources[:_MAX_PEERS]
+        ]
+
+    async def _find_sources(self, locate: Callable[[], Awaitable[list[Replica]]]) -> list[tuple[NodeInfo, int]]:
+        """Make the directory lookup ``locate``, and return the usable peers with their numbers of blocks, best first."""
         now = self._clock.now()
         self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
         if _DIRECTORY in self._cooldowns:
             return []
         try:
             async with asyncio.timeout(_LOCATE_SECONDS):
-                # Look up only the missing blocks. A pool evicts a prefix from its end, so a peer that has those has the earlier
-                # ones too.
-                replicas = [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
+                replicas = await locate()
                 await self._refresh_listing(replicas, now)
         except (TimeoutError, KvferryError) as error:
             timeout = DeadlineExceededError("the directory lookup timed out")
             self._start_cooldown(_DIRECTORY, error if isinstance(error, KvferryError) else timeout)
             return []
+        if not replicas:
+            return []
         known = {address: info for address, info in self._listing.items() if self._is_usable(info)}
         self._random.shuffle(replicas)  # Shuffle before the stable sort, so that reads are spread over peers that rank equally.
-        ours = self._node.describe()
-        pace = self._node.costs
-        return [
-            Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == ours.endpoint.host)
-            for info, blocks in rank_sources(ours, replicas, known)[:_MAX_PEERS]
-        ]
+        return rank_sources(self._node.describe(), replicas, known)
 
     def _is_usable(self, peer: NodeInfo) -> bool:
         return peer.address not in self._cooldowns and not self._node.stalls.find_error(peer.endpoint.tcp)

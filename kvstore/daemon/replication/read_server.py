@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from itertools import count
+from itertools import chain, count
 
 from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import LayoutMismatchError, OverloadedError, Stage, Where
 from kvferry.handoff import HandoffReport
+from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.pools.values import find_values
 from kvferry.kvstore.daemon.replication.copying import lease_prefix
 from kvferry.kvstore.daemon.replication.peers import same_blocks
 from kvferry.kvstore.daemon.replication.replicator import Replicator
 from kvferry.kvstore.daemon.tiers.costs import Cost
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.value_batches import FindValues
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import OwnerId
 
@@ -50,6 +53,13 @@ class ReadServer:
         self._num_in_flight = 0
         self._numbers = count(1)
 
+    async def find_values(self, request: FindValues) -> tuple[BlockKey, ...]:
+        """Return the keys of the requested values that :meth:`lend` would send from memory."""
+        heads = list(filter(self._node.gate.may_lend, request.heads))
+        found = find_values(self._node, heads, request.namespace, request.max_blocks)
+        keys = tuple(chain.from_iterable(found.whole))
+        return keys if len(keys) <= request.max_blocks else ()
+
     async def lend(self, request: ReadBlocks, seconds: float) -> BlocksRead:
         """Send the requested blocks if all of them are cached.
 
@@ -64,13 +74,17 @@ class ReadServer:
             raise LayoutMismatchError("cannot serve the read", where=where, why="this node caches a different shard of the model")
         if self._num_in_flight >= _MAX_READS:
             raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
+        gate = self._node.gate
+        if request.heads and sum(map(gate.may_lend, gate.find_live(request.heads, request.namespace))) < len(request.heads):
+            return BlocksRead(0, None)
+        disk = None if request.heads else self._disk
         owner = OwnerId(f"{request.ticket.grant.request}/source")
         pushes = self._node.pushes
         deadline = pushes.clock.now() + min(seconds, _MAX_READ_SECONDS)
         busy = pushes.num_in_flight >= _BUSY_TRANSFERS
         self._num_in_flight += 1
         try:
-            report = None if self._disk is None else await self._send_from_disk(self._disk, pool, request, deadline)
+            report = None if disk is None else await self._send_from_disk(disk, pool, request, deadline)
             if report is None:
                 with lease_prefix(self._node, owner, request.keys, request.namespace) as stored:
                     if stored < len(request.keys):
@@ -79,7 +93,7 @@ class ReadServer:
                     report = await pushes.copy(pool, owner, request.ticket, left, _traffic(request))
         finally:
             self._num_in_flight -= 1
-        if not request.background:
+        if not request.background and not request.heads:
             self._replicas.was_read(request, busy=busy)
         return BlocksRead(len(request.keys), report)
 

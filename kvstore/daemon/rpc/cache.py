@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import cast
 
@@ -46,8 +47,10 @@ from kvferry.kvstore.daemon.replication.migration import Migration, MigrationRec
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
+from kvferry.kvstore.daemon.replication.value_reader import ValueReader
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
+from kvferry.kvstore.daemon.rpc.values import ValueService, limit_removal
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer, Source
@@ -88,6 +91,9 @@ class CacheServices:
         sources: list[Source] = [source for source in (node.disk, peers, node.objects) if source is not None]
         self._restorer = Restorer(node, sources, node.disk)
         self._prefetcher = Prefetcher(node, self._restorer)
+        restore = partial(self._lease, retries=False)
+        reader = ValueReader(node, peers, channels)
+        self._values = ValueService(node, self.members, self._prefetcher, reader, restore, self._release)
         self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
@@ -100,6 +106,7 @@ class CacheServices:
             (api.OPEN_GRANT, self._open_grant),
             (api.TAKE_OVER, lambda request, _: migrations.take(request)),
             (api.READ_BLOCKS, lambda request, call: reads.lend(request, rpc.get_timeout(call))),
+            (api.FIND_VALUES, lambda request, _: reads.find_values(request)),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
             (api.COPY_PROMPT, self._copy_prompt),
             (api.PREFETCH, self._prefetch),
@@ -109,13 +116,14 @@ class CacheServices:
             (api.EXTEND, self._extend),
             (api.SEAL, self._seal),
             (api.AWAIT_EVICTIONS, lambda *_: evictions.follow()),
-            (api.LEASE, self._lease),
+            (api.LEASE, lambda request, _: self._lease(request)),
             (api.RESERVE, self._reserve),
             (api.RESERVE_PART, self._reserve_part),
             (api.COMMIT, self._commit),
             (api.PROBE_BLOCKS, self._probe_blocks),
             (api.DELETE_BLOCKS, self._delete_blocks),
             (api.LIST_VALUES, self._list_values),
+            *self._values.handlers,
         ]
 
     def create_work(self) -> list[Coroutine[None, None, None]]:
@@ -143,6 +151,7 @@ class CacheServices:
         if self.keeper is not None:
             self.keeper.retain(owner)
         self._restorer.cancel(owner)
+        self._values.cancel(owner)
         self._joint_writes.forget(owner)
         self._node.costs.forget(owner)
 
@@ -197,7 +206,7 @@ class CacheServices:
             asyncio.get_running_loop().call_soon(self._node.lookups.answered, *outcome)
             self._node.lookups.count_reuse(request, acquired)
         self.members.require(request.owner)
-        self._retain(request)
+        self._node.retain(request.owner, request.retention_seconds)
         self._node.links.salt = request.key_salt
         asyncio.get_running_loop().call_soon(self._node.links.record, request.owner, request.keys, request.engine_hashes)
         return acquired
@@ -221,7 +230,7 @@ class CacheServices:
     # sidecar's estimate of prefill time per block, from which it decides whether to fetch blocks or let the engine recompute
     # them. Copying is so fast that, if it counted as prefill, fetching from a peer would never seem worthwhile.
 
-    async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
+    async def _lease(self, request: Lease, *, retries: bool = True) -> tuple[BlockId, ...]:
         """Serve Lease: restore and hold a cached prefix for reading.
 
         The call connects to any peer address that its caller names, so serve it only on private sockets.
@@ -257,14 +266,19 @@ class CacheServices:
             # sliding window or recurrent state, which sets ``request.after``, reports a miss instead. The engine would rather
             # recompute those than wait.
             held = await self._restorer.acquire(
-                wanted, hits_only=True, waits=request.after is None, named=named, skip_objects=request.skip_objects
+                wanted,
+                hits_only=True,
+                waits=request.after is None,
+                named=named,
+                skip_objects=request.skip_objects,
+                retries=retries,
             )
         self.members.require(request.owner)
         self._delay_value_after_freeze(request, held.blocks)
         if held.blocks and checked != (node.order.version, store.position) and node.gate.is_dead(keys[0]):
             self._release(request.owner)
             return self._refuse_dead(keys[0])
-        self._retain(request)
+        self._node.retain(request.owner, request.retention_seconds)
         # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks.
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
         asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
@@ -283,7 +297,7 @@ class CacheServices:
         self._node.note_use(request.keys)
         request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
-        self._retain(request)
+        self._node.retain(request.owner, request.retention_seconds)
         self._node.lookups.note_write(request_of(request.owner), request.namespace)
         return reserved
 
@@ -318,9 +332,7 @@ class CacheServices:
         return Empty()
 
     async def _probe_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> bytes:
-        disk = (self._node.disk.index() if self._node.disk else None) or ()
-        found = self._node.last_generation.store.find(keys)
-        return bytes(block is not None or key in disk for key, block in zip(keys, found, strict=True))
+        return bytes(self._node.probe(keys))
 
     async def _delete_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> int:
         node = self._node
@@ -328,7 +340,7 @@ class CacheServices:
         node.gate.record_deletes(keys)
         if storage is not None:
             storage.hurry()
-        async with _limit_wait():
+        async with limit_removal():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
             # The delete has failed because a drive is out of service. Log it on the working drives anyway, so that the failed
@@ -400,7 +412,7 @@ class CacheServices:
         if has_only_values or request.whole_value or holds_head:
             if held:
                 self._release(request.owner)
-            raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
+            self._node.gate.require_caught_up()
 
     def _refuse_dead(self, key: BlockKey) -> tuple[()]:
         """Evict a stale block, whose data a client has overwritten, deleted or erased, and return a cache miss.
@@ -418,10 +430,6 @@ class CacheServices:
     def _read_header(self, block: BlockId | None) -> Header | None:
         generation = self._node.generation
         return None if block is None else read_header(generation.regions.memory(_ARENA_REGION), generation.store.layout, block)
-
-    def _retain(self, request: Acquire | Lease) -> None:
-        if seconds := min(request.retention_seconds, self._node.max_retention_seconds):
-            self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
 
     async def _prepare_seal(self, request: Seal) -> bool:
         """Validate a Seal or Commit RPC, which caches written blocks, and return whether they are a client's new value.
@@ -444,7 +452,7 @@ class CacheServices:
             return False
         store.ask(lambda pool, _: pool.policy.expect_values())
         if store.count_prefix(request.keys[:1]) or (self._node.disk and self._node.disk.may_have(request.keys[0])):
-            async with _limit_wait():
+            async with limit_removal():
                 await self._node.retire_head(request.keys[0])
             self.members.require(request.owner)
         return True
@@ -500,18 +508,3 @@ class CacheServices:
                 wanted = ReadBlocks(ticket, request.keys, background=True, namespace=request.namespace)
                 await self._channels.close_idle(())
                 await read(node, self._channels.to(request.source), request.source, wanted, seconds)
-
-
-@asynccontextmanager
-async def _limit_wait() -> AsyncIterator[None]:
-    """Raise OverloadedError if the removal of blocks within this context takes longer than RESTORE_SECONDS.
-
-    The client retries after that error. Without this limit its RPC could time out instead, which would end its session with the
-    sidecar.
-    """
-    try:
-        async with asyncio.timeout(RESTORE_SECONDS):
-            yield
-    except TimeoutError:
-        why = "the disk is opening or slow, or the blocks are in use"
-        raise OverloadedError("stored blocks cannot be removed yet", why=why, hint="Retry.") from None

@@ -120,8 +120,10 @@ class Keeper:
         Call this just before the request releases its blocks.
         """
         if (store := self._node.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
-            keys = store.ask(lambda pool, _: pool.keys_of(owner))
-            self._retained.add(keys, get_tenant(store.namespace_of(owner)), self._node.clock.now() + seconds)
+            tenant = get_tenant(store.namespace_of(owner))
+            deadline = self._node.clock.now() + seconds
+            for keys in store.ask(lambda pool, _: pool.chains_of(owner)):
+                self._retained.add(keys, tenant, deadline)
 
     async def _sync(self) -> None:
         if (store := self._node.store_or_none) is None:

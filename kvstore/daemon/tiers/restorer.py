@@ -74,6 +74,7 @@ class Restorer:
         waits: bool = False,
         named: Named | None = None,
         skip_objects: bool = False,
+        retries: bool = True,
     ) -> Acquired:
         """Fill a request's cache misses from disk, peers or the object store, and then reserve its blocks for the worker.
 
@@ -83,6 +84,7 @@ class Restorer:
             named: The block names, if the client derives its keys from names instead of tokens. They serve to find blocks that
                 earlier releases stored separately for each rank.
             skip_objects: Do not read from the object store.
+            retries: If false, ``waits`` reports a temporary miss at once, because the caller holds blocks that others may need.
 
         Raises:
             CancelledByCallerError: The request was released or the worker detached in the meantime.
@@ -127,7 +129,7 @@ class Restorer:
                         async with self._turns:
                             num_refusals = store.num_refusals
                             await self._restore(lease, request, named, hits_only=hits_only, skip_objects=skip_objects)
-                        if not would_find_more():
+                        if not retries or not would_find_more():
                             break
                         # Release the prefix before waiting, or waiting requests could hold the blocks that each other needs.
                         store.release(lease, wanted=True)

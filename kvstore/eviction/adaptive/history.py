@@ -164,7 +164,7 @@ class History:
             yield visit, part
             first = part.stop
 
-    def classify(self, chain: Sequence[Group], now: float, skew: float) -> list[Visit]:
+    def classify(self, chain: Sequence[Group], now: float, skew: float, num_alike: int = 1) -> list[Visit]:
         """Record that a request has released a prefix, and classify its blocks so that their reuse can be predicted.
 
         Consecutive blocks with the same history of earlier uses are classified together. Return one :class:`Visit`, the record of
@@ -174,16 +174,17 @@ class History:
             chain: The prefix's blocks in token order.
             now: The time on the eviction policy's clock.
             skew: The seconds by which that clock is ahead of the pool's clock, which timestamps the blocks.
+            num_alike: The number of values for which ``chain`` stands. It then has one group, and they share one visit.
         """
         prompt_end = chain[-1].place + chain[-1].num_blocks
         visits = []
-        for part in self._split(chain, skew):
+        for part in self._split(chain, skew, num_alike):
             class_ = _classify(_Kind.TAIL if part.is_tail else part.kind, part.num_turns, part.pause, part.length)
             release = self.model.sample_release(class_, now, self.guard.count_visits())
             num_turns = 0 if part.kind == _Kind.BRANCH else part.num_turns
-            visit = Visit(class_, release, now, part.num_blocks, num_turns, part.pause, prompt_end)
+            visit = Visit(class_, release, now, part.num_blocks * num_alike, num_turns, part.pause, prompt_end)
             self._visits.append(visit)
-            self.guard.add_visit(visit.number, part.num_blocks)
+            self.guard.add_visit(visit.number, visit.num_blocks)
             visits.append(visit)
         return visits
 
@@ -196,7 +197,9 @@ class History:
         for number, num_keys in _count_repeats(self.find_visits(keys[num_found:])):
             if (past := self._visits.get(number)) is None:
                 continue
-            num_missed = past.num_blocks if len(keys) == 1 and self._is_value(past) else num_keys
+            num_missed = past.chain_blocks if len(keys) == 1 and self._is_value(past) else num_keys
+            if past.chain_blocks < past.num_blocks:  # The misses of the visit's values add up.
+                num_missed = min(past.num_missed + num_missed, past.num_blocks)
             if num_missed > past.num_missed:
                 self._report(past, num_missed - past.num_missed, now - past.released_at, is_hit=False)
                 self.guard.count_missed(num_missed - past.num_missed)
@@ -210,7 +213,7 @@ class History:
         """
         return self._visits.get_class(self.find_visits((key,))[0])
 
-    def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
+    def _split(self, chain: Sequence[Group], skew: float, num_alike: int) -> list[_Part]:
         """Split a finished request's blocks into ranges with the same history of use, each of which gets one eviction priority.
 
         A conversation's new turn stays in one range with its earlier turns. This also records each reuse of a block in the
@@ -232,20 +235,21 @@ class History:
             else:
                 is_hit = group.acquired_at >= past.released_at
                 is_head = size == 1 and not group.place and not is_hit and self._is_value(past)
-                num_turns, pause = self._count_reuse(past, group, past.num_blocks if is_head else size, skew, is_hit=is_hit)
+                num_reused = past.chain_blocks if is_head else size
+                num_turns, pause = self._count_reuse(past, group, num_reused * num_alike, skew, is_hit=is_hit)
                 if is_head:
                     size = sum(each.num_blocks for each in chain)
                     return [_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail=False)]
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
                     size += parts.pop().num_blocks
-                elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
+                elif group.place == 1 and parts and self.has_values and past.chain_blocks > size:
                     # A byte string that a client has stored can span several blocks, which should share one eviction priority.
                     # Its first block was read separately from these remaining ones, so merge the two ranges.
                     size += parts.pop().num_blocks
                 parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
         last = parts[-1]
-        if before is None and last.num_blocks > 1 and not last.is_tail and not self.has_values:
+        if before is None and last.num_blocks > 1 and not last.is_tail and num_alike == 1 and not self.has_values:
             last.num_blocks -= 1
             num_turns = last.num_turns if last.kind == _Kind.EXTENDED else 0
             parts.append(_Part(1, _Kind.LAST, num_turns, last.pause, last.length, is_tail=False))

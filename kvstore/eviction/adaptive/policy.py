@@ -9,9 +9,9 @@ import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import compress, count, pairwise, starmap
-from operator import ne
-from typing import cast
+from itertools import compress, count, groupby, pairwise, starmap
+from operator import itemgetter, ne
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,7 @@ _MIN_TICK_SECONDS = 0.01
 # The eviction score of a new block that the disk or object tier has yet to copy. It exceeds any predicted score (in hits per
 # second), so such a block is evicted last.
 _SPARED_VALUE = 1e3
+_get_all_but_key = itemgetter(*(index for index, name in enumerate(Group._fields) if name != "key"))
 
 
 class Adaptive(Policy):
@@ -94,13 +95,8 @@ class Adaptive(Policy):
         if not (self._table and ranking and (groups := self._table.group_unclassified(ranking))):
             return
         self._begin_release(now, self._table.num_evictable)
-        chains: list[list[Group]] = []
-        for group in starmap(Group, groups):
-            if group.starts_chain:
-                chains.append([])
-            chains[-1].append(group)
-        for chain in chains:
-            for visit in self._history.classify(chain, self._now, self._now - now):
+        for chain, num_alike in _list_chains(groups, merges=self._history.has_values):
+            for visit in self._history.classify(chain, self._now, self._now - now, num_alike):
                 ranking.classify(visit.num_blocks, visit.number, visit.class_)
 
     def prepare_eviction(self, count: int) -> None:
@@ -163,3 +159,30 @@ class Adaptive(Policy):
             self._spared_since = self._evictions.popleft()[1]
         self._evictions.append((self._num_evicted, self._now))
         self._num_evicted += count
+
+
+def _list_chains(groups: Iterable[tuple[Any, ...]], *, merges: bool) -> Iterable[tuple[list[Group], int]]:
+    """Join released groups of blocks into chains, and return each with the number of chains that it stands for.
+
+    With ``merges``, one chain stands for consecutive values with the same size and history, such as those of a batch.
+    """
+    chains: list[list[Group]] = []
+    counts: list[int] = []
+    for _, run in groupby(groups, _get_all_but_key):
+        alike = list(run)
+        first = Group(*alike[0])
+        if merges and first.starts_chain and not first.place:
+            chains.append([first])
+            counts.append(len(alike))
+            continue
+        for group in starmap(Group, alike):
+            if group.starts_chain:
+                chains.append([group])
+                counts.append(1)
+            elif counts[-1] == 1:
+                chains[-1].append(group)
+            else:  # The last of the merged values has more blocks than the others.
+                counts[-1] -= 1
+                chains.append([*chains[-1], group])
+                counts.append(1)
+    return zip(chains, counts, strict=True)

@@ -45,6 +45,11 @@ class Visit:
     number: int = 0
     num_missed: int = 0
 
+    @property
+    def chain_blocks(self) -> int:
+        """The number of blocks in one chain. It is below ``num_blocks`` if several values of a batch share this visit."""
+        return min(self.num_blocks, self.prompt_end)
+
 
 _RECORD = struct.Struct("<HqdIBfII")
 _get_fields = attrgetter("class_", "release", "released_at", "num_blocks", "num_turns", "pause", "prompt_end", "num_missed")

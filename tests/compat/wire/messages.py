@@ -47,6 +47,7 @@ _SPECIAL: dict[str, Any] = {
     "DeleteBlocksRequest.keys": b"a key of 16 byte",
     "PrefetchRequest.keys": b"a key of 16 byte",
     "CommitRequest.keys": b"a key of 16 byte",
+    "ReadBlocksRequest.heads": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
 _RPCS = [getattr(module, name) for module in (api, links) for name in sorted(module.__all__)]

@@ -15,9 +15,12 @@ SMALL = ["bench", "store", "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--json
 def test_store_benchmark_reports_put_and_get_throughput_for_each_compared_backend(capsys, monkeypatch):
     for name in ("KVFERRY_SOCKET_DIR", "KVFERRY_MOONCAKE_NAMESPACE"):  # The benchmark sets them.
         monkeypatch.setenv(name, "")
-    assert main([*SMALL, "--against=redis,kvferry-mooncake"]) == 0
+    assert main([*SMALL, "--against=redis,kvferry-mooncake", "--all-calls", "--batch=16"]) == 0
     rows = json.loads(capsys.readouterr().out)
-    assert [(row["op"], *row["gbps"]) for row in rows] == [(op, "kvferry", "redis", "kvferry-mooncake") for op in ("put", "get")]
+    assert [(row["op"], *row["gbps"]) for row in rows[:2]] == [
+        (op, "kvferry", "redis", "kvferry-mooncake") for op in ("put", "get")
+    ]
+    assert [row["op"] for row in rows[2:] if row["microseconds"]["kvferry-mooncake"] > 0] == ["exists", "absent", "remove"]
 
 
 def test_store_benchmark_detects_lost_blocks(monkeypatch, capsys):

@@ -137,6 +137,16 @@ async def test_node_and_its_blocks_expire_from_the_directory_unless_it_announces
     assert await fresh.directory.locate(CHAIN) == ()
 
 
+async def test_unrelated_keys_are_located_in_one_call(fresh: Opened) -> None:
+    stored = {A.address: tuple(CHAIN[1::2]), B.address: tuple(CHAIN[3::3]), C.address: tuple(CHAIN[5:9])}
+    for each in (A, B, C):
+        await fresh.directory.announce(each, 60)
+        await fresh.directory.report(InventoryReport(each.address, stored[each.address]))
+    await fresh.directory.withdraw(C.address)
+    del stored[C.address]
+    assert {each.address: each.keys for each in await fresh.directory.locate_each(CHAIN)} == stored
+
+
 async def test_old_and_new_process_of_a_restarted_node_have_separate_directory_entries(fresh: Opened) -> None:
     directory = fresh.directory
     await directory.announce(A2, 60)

@@ -20,6 +20,7 @@ from kvferry.errors import (
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Pin
 from kvferry.workers.client.sidecar.jobs import Job
+from tests.sim.store.batches import Batches
 from tests.sim.store.oracle import VALUE_HEADER_BYTES, Chain, Value, Version, fill_blocks
 from tests.sim.store.plan import BLOCK_BYTES
 
@@ -52,6 +53,7 @@ class Calls:
     def __init__(self, world):
         self._world = world
         self._random = world.random
+        self._batches = Batches(world)
         self._tags = count(1)
         self.pinned_tags = set()
 
@@ -83,7 +85,7 @@ class Calls:
     async def delete(self, tenant, value):
         version = Version([], None, self._world.loop.time())
         value.versions.append(version)
-        if await self._call(f"delete {value}", tenant.client.delete_value(value.name)) is not None:
+        if await self._call(f"delete {value}", self._batches.call(tenant.client.delete_values, value.name)) is not None:
             value.record(version, version.started_at, self._world.loop.time())
 
     async def pin(self, tenant, chain):
@@ -137,10 +139,8 @@ class Calls:
         version = Version(tags, data, world.loop.time())
         value.versions.append(version)
         memory.begin(tags, writes=True)
-        if (
-            await self._call(f"put {value} as {tags[0]}", tenant.client.put_value(value.name, data, **self._draw_options()))
-            is None
-        ):
+        putting = self._batches.call(tenant.client.put_values, value.name, data, **self._draw_options())
+        if await self._call(f"put {value} as {tags[0]}", putting) is None:
             return
         value.record(version, version.started_at, world.loop.time())
         memory.end_write(tags)
@@ -151,7 +151,8 @@ class Calls:
         started_at = self._world.loop.time()
         memory.begin([tag for version in value.versions for tag in version.tags], writes=False)
         settled = value.find_settled()
-        if (found := await self._call(f"get {value}", tenant.client.get_values([value.name], **self._draw_options()))) is None:
+        getting = self._batches.call(tenant.client.get_values, value.name, **self._draw_options())
+        if (found := await self._call(f"get {value}", getting)) is None:
             return None
         if found[0] is not None:
             if problem := value.check_hit(found[0], started_at, world.loop.time()):
@@ -173,7 +174,8 @@ class Calls:
             if (world.is_calm and not world.has_quarantine) or not is_expected:
                 world.violate(f"needless error: {what}: {type(error).__name__}: {error}")
             return None
-        world.log(f"{what}: {[each and len(each) for each in result] if isinstance(result, list) else result}")
+        shown = [len(each) if isinstance(each, bytes) else each for each in result] if isinstance(result, list) else result
+        world.log(f"{what}: {shown}")
         return True if result is None else result
 
     def _draw_options(self):

@@ -169,6 +169,7 @@ class Machine:
         return [
             *self.files.list_patches(),
             *_list_released_patches(),
+            *_list_batch_patches(plan),
             *(_list_log_patches() if "floods" in plan.features else ()),
             *((sidecar, name, _Stub) for name in unused),
             *((module, "threading", threading) for module in (threads, disk_threads, disk_blocks)),
@@ -352,6 +353,18 @@ class Machine:
 def _name_sockets(path):
     names = {name: path / f"{name}.sock" for name in ("control", "memory", "device", "data", "offers", "engine")}
     return SimpleNamespace(path=path, close=lambda: None, **names)
+
+
+def _list_batch_patches(plan):
+    """Vary the limits of batches of values. In some runs, clients make the calls of release 0.6."""
+    if (service := sys.modules.get("kvferry.kvstore.daemon.rpc.values")) is None:
+        return []
+    values = sys.modules["kvferry.workers.client.store.values"]
+    return [
+        (service, "_MAX_SHARE", service._MAX_SHARE if plan.seed % 5 < 2 else 1.0),  # Pools are small here.
+        (sys.modules[values.ValueCalls.__module__], "MAX_VALUES", 256 if plan.seed % 11 > 2 else 2),
+        (values, "ValueCalls", values.SingleValueCalls if plan.seed % 9 == 2 else values.ValueCalls),
+    ]
 
 
 def _list_log_patches():

@@ -166,6 +166,17 @@ def delete_is_local(*_):
     pass
 
 
+@_replaces("kvstore.daemon.order.gate.Gate.stamp_puts", "stale value|needless miss")
+def only_the_first_put_of_a_batch_is_stamped(stamp_puts, gate, heads):
+    return stamp_puts(gate, heads[:1])
+
+
+@_replaces("kvstore.daemon.replication.value_reader._split_chains", "wrong bytes|needless")
+def values_from_a_peer_swap_their_heads(split_chains, keys, heads):
+    chains = split_chains(keys, heads)
+    return {start: (keys[other], *chains[start][1:]) for start, other in zip(chains, reversed(chains), strict=True)}
+
+
 @_replaces("kvstore.daemon.order.exchange.parse_rows", r"stale value.*rule 2")
 def peers_ignore_changes(parse_rows, _):
     return parse_rows(b"")

@@ -6,6 +6,7 @@ import asyncio
 import math
 
 from tests.sim.loop import Life
+from tests.sim.store.batches import count_extra_values
 from tests.sim.store.calls import Calls, Part
 from tests.sim.store.hosts import Host, Tenant
 from tests.sim.store.machine import MAX_RETRY_SECONDS, POLL_SECONDS
@@ -43,6 +44,8 @@ class World(Run):
                 self._calls.make_chain(*random.choice(owners), random.randint(1, plan.max_chain_blocks), self._items)
             )
         self._items += [Value(*owners[(plan.seed + number) % 2], f"v{number // 2}") for number in range(plan.num_values)]
+        if plan.pool == "values":
+            self._items += [Value(*owners[0], f"extra{number}") for number in range(count_extra_values(plan))]
         self._owners = owners
         for host in self._hosts:
             host.start()

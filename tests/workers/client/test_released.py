@@ -27,6 +27,10 @@ with kvferry.Client(spec, address, ranks_per_sidecar=2) as client, kvferry.Clien
     assert client.shares_store()
     assert np.array_equal(client.get(tokens[1 - rank]), kv[1 - rank])
     assert values.get_value(f"rank {1 - rank}") == kv[1 - rank].tobytes()
+    for size in (70_000, 10):
+        values.put_values(["a", "b"], [bytes([rank]) * size, b"b"])
+        assert values.get_values(["b", "absent", "a", "b"]) == [b"b", None, bytes([rank]) * size, b"b"]
+    assert values.delete_values(["b", "absent"]) == [True, False]
 """
 
 

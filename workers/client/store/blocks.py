@@ -269,6 +269,15 @@ def count_max_keys(attachment: Attachment) -> int:
     return min(attachment.attached.layout.blocks, MAX_KEYS)
 
 
+async def probe(attachment: Attachment, keys: Sequence[BlockKey]) -> list[bool]:
+    """Return whether the sidecar has each block in memory or on an open disk."""
+    found: list[bool] = []
+    for first in range(0, len(keys), MAX_KEYS):
+        flags = await attachment.ask(api.PROBE_BLOCKS, tuple(keys[first : first + MAX_KEYS]))
+        found += map(bool, flags)
+    return found
+
+
 async def run_copy(copy: Callable[[], T], nbytes: int) -> T:
     """Run a copy in host memory, on a thread unless it is short."""
     return await run_blocking(copy) if nbytes > _MAX_INLINE_BYTES else copy()

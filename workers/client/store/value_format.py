@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
+from functools import lru_cache
 
 from kvferry.errors import InvalidRequestError
-from kvferry.keys import NAMED_SALT, BlockKey, Namespace, hash_names
+from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, hash_names
 from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header
 from kvferry.workers.client.spec import KVSpec
 
@@ -30,8 +31,14 @@ def hash_heads(spec: KVSpec, namespace: Namespace, keys: Iterable[str | bytes]) 
     """Hash the caller's ``keys`` into block keys. Each identifies the first block of the value stored under that key."""
     if isinstance(keys, str | bytes):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
-    root = json.dumps(["values", namespace, spec.fingerprint.to_json(), spec.block_tokens, spec.shard])
+    salt = _make_salt(namespace, spec.fingerprint, spec.block_tokens, spec.shard)
     try:
-        return hash_names(NAMED_SALT + hashlib.sha256(root.encode()).hexdigest(), keys)
+        return hash_names(salt, keys)
     except TypeError:
         raise InvalidRequestError("a key must be a string or bytes", field="keys") from None
+
+
+@lru_cache
+def _make_salt(namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, shard: Hashable) -> str:
+    root = json.dumps(["values", namespace, fingerprint.to_json(), block_tokens, shard])
+    return NAMED_SALT + hashlib.sha256(root.encode()).hexdigest()

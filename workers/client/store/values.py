@@ -4,47 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
-from collections.abc import Awaitable, Callable, Collection, Container, Sequence
-from contextlib import nullcontext, suppress
-from functools import partial
+from collections.abc import Callable, Collection, Container, Sequence
+from contextlib import suppress
+from itertools import repeat
 from typing import Any, TypeVar
 
-import numpy as np
-
+from kvferry._released.single_values import SingleValueCalls
 from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
-from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
-from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues, read_version
+from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.proto.codec import api, rpc
-from kvferry.workers.client.memory.stream import BlockStream
-from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
-from kvferry.workers.client.store.value_format import HEADER_BYTES, NONCE_BYTES, Header
+from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, count_max_keys, probe
+from kvferry.workers.client.store.value_blocks import NewValue, Parts, Views, copy_views
+from kvferry.workers.client.store.value_calls import ValueCalls
+from kvferry.workers.client.store.value_format import HEADER_BYTES
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.session.attachment import Attachment
-from kvferry.workers.session.holds import Hold
-from kvferry.workers.session.tasks import run_windowed
 
 __all__ = ["Parts", "Values", "count_bytes"]
 
 T = TypeVar("T")
 
-Parts = Sequence[Bytes]
-"""The buffers that, concatenated, form one value in the client's key-value store."""
-
-# A batched call of the key-value API works on at most this many values at once. This stays below the sidecar's limit of 16
-# concurrent fetches into memory.
-_MAX_IN_FLIGHT = 8
 # The maximum number of keys per delete RPC. It keeps each RPC short, because deleting may have to wait for disk I/O.
 _MAX_DELETES = 256
 # The maximum number of keys per RPC when a client deletes all the byte strings (values) that it has stored. It is large, because
 # each RPC makes the sidecar scan its disk index.
 _MAX_BULK_DELETES = 4096
-# Before the client copies a value of at least this size, it flushes its buffered RPCs, so that the sidecar serves them during the
-# copy. For a smaller copy, the overlap is not worth waking the sidecar.
-_MIN_OVERLAP_BYTES = 256 << 10
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
 
@@ -99,35 +87,30 @@ class Values:
         """
         attachment = await self._store.use()
         max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
-        if (nbytes := max(map(count_bytes, values), default=0)) > max_bytes:
+        sizes = list(map(count_bytes, values))
+        if (nbytes := max(sizes, default=0)) > max_bytes:
             hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
             raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
-        found = await self._find(attachment, heads)
-        if replaces := any(found) and not keeps_old:
-            await _remove(attachment, heads, is_strict=False)
-        kept: list[BlockKey] = []
-
-        async def put_one(index: int) -> None:
-            alias = aliases[index] if aliases else b""
-            write = partial(self._try_write, attachment, heads[index], alias, values[index], key_salt, retention)
-            verifies = replaces
-            has_old = keeps_old and found[index]
-            while has_old or not await write(verifies=verifies):
-                if keeps_old and await self.lookup(heads[index : index + 1]) != [None]:
-                    kept.append(heads[index])
-                    return
-                await _remove(attachment, heads[index : index + 1], is_strict=False)
-                verifies = True
-                has_old = False
-
-        await _run_each(attachment, put_one, len(heads))
-        return kept
+        await self._wait_for_disk(attachment)
+        calls = self._make_calls(attachment, retention)
+        listed = map(NewValue, heads, values, sizes, aliases or repeat(b""), repeat(self.are_immutable))
+        pending = list(dict(zip(heads, listed, strict=True)).values())
+        kept: dict[BlockKey, int] = {}
+        while pending := await calls.write(pending, key_salt):
+            if keeps_old:
+                kept |= await self._make_calls(attachment, 0.0).read([value.head for value in pending], None)
+                pending = [value for value in pending if value.head not in kept]
+            await _remove(attachment, [value.head for value in pending], is_strict=False)
+        return list(kept)
 
     async def get(self, heads: Sequence[BlockKey], retention: float) -> list[bytes | None]:
-        def join(_: int, stream: BlockStream, nbytes: int) -> bytes:
-            return b"".join(view.data for view in stream.list_views(HEADER_BYTES, nbytes))
+        values: list[bytes | None] = [None] * len(heads)
 
-        return await self._read_each(heads, join, retention)
+        def join(index: int, views: Views, _: int) -> None:
+            values[index] = b"".join(views)
+
+        await self._read(heads, join, retention)
+        return values
 
     async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
         """Copy stored byte strings (values) to the start of their buffers in ``outs``.
@@ -136,13 +119,12 @@ class Values:
         InvalidRequestError if a buffer is too small.
         """
 
-        def copy(index: int, stream: BlockStream, nbytes: int) -> int:
+        def copy(index: int, views: Views, nbytes: int) -> None:
             if nbytes > (room := len(outs[index])):
                 raise InvalidRequestError(f"value {index} has {nbytes} bytes, but its buffer has only {room}", field="out")
-            stream.copy(HEADER_BYTES, outs[index][:nbytes], to_stream=False)
-            return nbytes
+            copy_views([outs[index].data], views)
 
-        return await self._read_each(heads, copy, retention)
+        return await self._read(heads, copy, retention)
 
     async def get_parts(
         self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
@@ -152,16 +134,17 @@ class Values:
         A value is copied only if ``fits(value size, total size of its buffers)`` is true.
         """
 
-        def copy(index: int, stream: BlockStream, nbytes: int) -> int:
+        def copy(index: int, views: Views, nbytes: int) -> None:
             if fits(nbytes, count_bytes(outs[index])):
-                _copy_parts(stream, outs[index], nbytes, to_stream=False)
-            return nbytes
+                copy_views([part.data for part in outs[index]], views)
 
-        return await self._read_each(heads, copy, 0.0)
+        return await self._read(heads, copy, 0.0)
 
     async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
         """Fetch each value into the sidecar's memory, and return its size in bytes, or None on a miss."""
-        return await self._read_each(heads, lambda _, __, nbytes: nbytes, retention, copies=False)
+        calls = self._make_calls(await self._store.use(), retention)
+        sizes = await calls.read(list(dict.fromkeys(heads)), None)
+        return list(map(sizes.get, heads))
 
     async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
         """Delete the key-value entries with the keys ``heads``. Return, for each, whether the sidecar had any of its blocks.
@@ -170,7 +153,8 @@ class Values:
         that they are deleted too.
         """
         attachment = await self._store.use()
-        found = await self._find(attachment, heads)
+        await self._wait_for_disk(attachment)
+        found = await probe(attachment, heads)
         await _remove(attachment, [*heads, *aliases], is_strict=True)
         return found
 
@@ -210,8 +194,8 @@ class Values:
             num_removed = num_removed + len(heads)
             after = page.heads[-1]
 
-    async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
-        """Return whether the sidecar has each value (a client's byte string), given the keys of their first blocks.
+    async def _wait_for_disk(self, attachment: Attachment) -> None:
+        """Wait until the sidecar knows which values its disk has.
 
         While the sidecar's disk tier is opening, the lookup RPC reports the blocks on disk as missing, whereas the delete RPC
         waits. So before a session's first lookup, this sends an empty delete, purely to wait for the disk.
@@ -220,123 +204,30 @@ class Values:
             with suppress(PeerUnavailableError):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, ())
             self._with_open_disk = attachment.attached
-        return await _probe(attachment, heads)
 
-    async def _try_write(
-        self,
-        attachment: Attachment,
-        head: BlockKey,
-        alias: bytes,
-        value: Parts,
-        key_salt: str,
-        retention: float,
-        *,
-        verifies: bool,
-    ) -> bool:
-        """Store a client's bytes (``value``) in the sidecar's memory pool, or return False if the key is already there.
+    async def _read(
+        self, heads: Sequence[BlockKey], take: Callable[[int, Views, int], None], retention: float
+    ) -> list[int | None]:
+        """Call ``take`` with the index, the bytes and the size of each stored value. Return each size, or None for a miss."""
+        indices: dict[BlockKey, list[int]] = {}
+        for index, head in enumerate(heads):
+            indices.setdefault(head, []).append(index)
 
-        A concurrent read may load the key's old bytes from disk or a peer during the write. The sidecar then keeps the old bytes.
-        If ``verifies`` is true, this checks for that race afterwards, and returns False if it happened.
-        """
-        header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
-        keys = header.list_keys(head, self._block_bytes)
-        with self._store.hold(attachment, keys, retention) as hold:
-            if await hold.reserve(key_salt):
-                return False
-            fill = partial(self._fill, self._view(attachment, hold), header, alias, value)
-            await _flush_and_copy(attachment, fill, header.nbytes)
-            if not verifies:
-                await hold.commit(0)
-                return True
-            await hold.seal()
-            version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            # Check whether the sidecar has accepted this put. A timestamp in the stored header proves it, because the sidecar
-            # adds one on acceptance. If there is none, look up the key and check that it maps to the blocks just written. The
-            # lookup is less reliable, because another client may already have overwritten the key.
-            if version is not None and version.stamp:
-                return True
-            with self._store.hold(attachment, keys) as visible:
-                return await visible.lease() == hold.blocks
+        def take_each(head: BlockKey, views: Views, nbytes: int) -> None:
+            for index in indices[head]:
+                take(index, views, nbytes)
 
-    def _fill(self, stream: BlockStream, header: Header, alias: bytes, value: Parts) -> None:
-        version = alias.ljust(KEY_BYTES, b"\0") + bytes([self.are_immutable])
-        packed = (header.pack()[:ALIAS_START] + version).ljust(HEADER_BYTES, b"\0")
-        stream.copy(0, np.frombuffer(packed, np.uint8), to_stream=True)
-        _copy_parts(stream, value, header.nbytes, to_stream=True)
-        end = HEADER_BYTES + header.nbytes
-        for padding in stream.list_views(end, -end % self._block_bytes):
-            # Zero the rest of the last block, or its old contents would leak to disks and peers as this tenant's data.
-            padding.fill(0)
+        calls = self._make_calls(await self._store.use(), retention)
+        sizes = await calls.read(list(indices), take_each)
+        return list(map(sizes.get, heads))
 
-    async def _read_each(
-        self, heads: Sequence[BlockKey], take: Callable[[int, BlockStream, int], T], retention: float, *, copies: bool = True
-    ) -> list[T | None]:
-        """Read the stored values with the keys ``heads``, and pass each to the callback ``take``.
-
-        ``take`` gets the value's index in ``heads``, a stream over its blocks and its size in bytes. Returns the callback's
-        result for each value, or None for a value that has a missing block.
-        """
-        attachment = await self._store.use()
-        results: list[T | None] = [None] * len(heads)
-
-        async def read(index: int) -> None:
-            started = time.monotonic()
-            keys: tuple[BlockKey, ...] = (heads[index],)
-            # A read leases (pins) the value's blocks in the pool, but only the header in the first block gives the keys of the
-            # others. If the sidecar returns just that block, release it and lease all blocks in one call. If readers kept their
-            # first blocks while waiting for room to load the rest, they could fill the pool and deadlock.
-            while True:
-                with self._store.hold(attachment, keys, retention) as hold:
-                    if not await hold.lease(whole_value=len(keys) == 1):
-                        return
-                    stream = self._view(attachment, hold)
-                    header = Header.parse(stream.read(0, HEADER_BYTES).tobytes())
-                    if (num_blocks := header.count_blocks(self._block_bytes)) > count_max_keys(attachment):
-                        return
-                    is_whole = len(hold.blocks) == num_blocks
-                    was_extended = is_whole and len(keys) == 1
-                    if not was_extended and (keys := header.list_keys(heads[index], self._block_bytes)) != hold.keys:
-                        continue
-                    if is_whole:
-                        copy = partial(take, index, stream, header.nbytes)
-                        results[index] = await _flush_and_copy(attachment, copy, header.nbytes if copies else 0)
-                        await confirm_read(hold, started)
-                    return
-
-        await _run_each(attachment, read, len(heads))
-        return results
-
-    def _view(self, attachment: Attachment, hold: Hold) -> BlockStream:
-        return BlockStream(attachment.arena.array, hold.blocks, self._block_bytes)
+    def _make_calls(self, attachment: Attachment, retention: float) -> ValueCalls:
+        kind = ValueCalls if attachment.attached.batches_values else SingleValueCalls
+        return kind(self._store, attachment, retention)
 
 
 def count_bytes(parts: Parts) -> int:
-    return sum(map(len, parts))
-
-
-def _copy_parts(stream: BlockStream, parts: Parts, nbytes: int, *, to_stream: bool) -> None:
-    """Copy a value of ``nbytes`` between its pool blocks (``stream``) and the caller's buffers (``parts``), taken in order."""
-    offset = 0
-    for part in parts:
-        stream.copy(HEADER_BYTES + offset, part[: max(0, nbytes - offset)], to_stream=to_stream)
-        offset += len(part)
-
-
-async def _run_each(attachment: Attachment, work: Callable[[int], Awaitable[None]], num_values: int) -> None:
-    with attachment.framed.batch() if attachment.framed and num_values > 1 else nullcontext():
-        await run_windowed(work, range(num_values), _MAX_IN_FLIGHT)
-
-
-async def _flush_and_copy(attachment: Attachment, copy: Callable[[], T], nbytes: int) -> T:
-    """Run ``copy``. If it is large, first flush the queued RPCs to the sidecar, which can then serve them during the copy."""
-    if attachment.framed and nbytes >= _MIN_OVERLAP_BYTES:
-        attachment.framed.flush()
-    return await run_copy(copy, nbytes)
-
-
-async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
-    batches = (tuple(heads[first : first + MAX_KEYS]) for first in range(0, len(heads), MAX_KEYS))
-    return [bool(flag) for batch in batches for flag in await attachment.ask(api.PROBE_BLOCKS, batch)]
+    return len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
 
 
 async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
@@ -363,7 +254,7 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
             # again.
             with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
-            if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
+            if not (left := tuple(key for key, found in zip(left, await probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)

@@ -80,7 +80,7 @@ async def fleet(tmp_path, monkeypatch):
 
 def delete(order, heads):
     for head in heads:
-        order.record(order.deletes, head, order.clock.stamp(), next(order.origins))
+        order.record(order.deletes, [(head, order.clock.stamp())], next(order.origins))
 
 
 async def test_deletes_and_erases_reach_all_sidecars_even_if_the_one_that_made_them_dies(fleet):
@@ -121,7 +121,7 @@ async def delete_in_batches(order, heads, listeners=()):
 
 async def start_holder(fleet, name):
     order = await fleet.start(name)
-    order.record(order.puts, name.encode() * 16, order.clock.stamp(), next(order.origins))
+    order.record(order.puts, [(name.encode() * 16, order.clock.stamp())], next(order.origins))
     return order
 
 

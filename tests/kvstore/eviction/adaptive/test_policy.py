@@ -73,3 +73,17 @@ def test_reuse_model_is_given_the_time_since_last_use_for_both_hits_and_misses(r
 def test_simulated_lru_baseline_has_the_capacity_of_the_currently_evictable_blocks(rig):
     rig.serve("a", "bc")
     assert rig.history.guard.num_cached == 3
+
+
+def test_each_value_of_a_batch_counts_its_own_blocks_when_it_is_missed(rig):
+    chains = {0: make_keys("ab"), 2: make_keys("xy")}
+    missed = []
+    rig.history.guard.count_missed = missed.append
+    rig.pool.acquire("batch", (), 4, None, 1.0)
+    rig.pool.seal_chains("batch", chains)
+    rig.pool.release("batch")
+    rig.pool.check_invariants()
+    assert rig.history._visits.latest == (1 if native_pool.IS_AVAILABLE else 2)
+    assert rig.serve("klmn") == "klmn"
+    rig.pool.count_value_misses([keys[0] for keys in chains.values()] * 2)
+    assert missed == [2, 2]

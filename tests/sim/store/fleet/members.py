@@ -7,10 +7,13 @@ import math
 from dataclasses import replace
 from typing import NamedTuple
 
+import numpy as np
+
 import kvferry
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.mooncake.client import MooncakeClient
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
+from tests.sim.store.batches import Batches
 from tests.sim.store.hosts import TIMEOUT_SECONDS, Host
 from tests.sim.store.plan import BLOCK_BYTES
 from tests.sim.store.threads import FreezingProcess
@@ -86,6 +89,7 @@ class FleetClient:
         self.place = place
         self.tenant = tenant
         self.calls = []
+        self._batches = Batches(world)
         self.process = FreezingProcess(f"{tenant}@{place}", world.loop)
         self.process.skew_seconds = host.settings.skew_seconds
         options = {"namespace": tenant, "timeout": TIMEOUT_SECONDS, "replace": True, "local_rank": place.pool}
@@ -104,17 +108,20 @@ class FleetClient:
         return (item.tenant, item.model) == (self.tenant, self.place.model)
 
     async def put(self, key, data):
-        await self.client.put_value(key, data)
+        await self._batches.call(self._put_values, key, data)
 
     async def get(self, key):
         """Return a list with the value or None."""
-        return await self.client._get_values([key], 0.0, None)
+        return await self._batches.call(self.client._get_values, key, retention=0.0, timeout=None)
 
     async def delete(self, key):
-        await self.client.delete_value(key)
+        await self._batches.call(self.client.delete_values, key)
 
     async def close(self):
         await asyncio.wrap_future(self.client._close())
+
+    async def _put_values(self, keys, values):
+        await self.client.put_values(keys, values)
 
     def _connect(self, spec, address, options):
         return kvferry.AsyncClient(spec, address, **options)
@@ -125,10 +132,6 @@ class MooncakeProgram(FleetClient):
 
     put_kind = "add"
 
-    async def put(self, key, data):
-        if code := await asyncio.to_thread(self._store.put, key, data):
-            raise PeerUnavailableError(f"put returned {code}")
-
     async def delete(self, key):
         code = await asyncio.to_thread(self._store.remove, key, force=True)
         if code not in (0, _OBJECT_NOT_FOUND):
@@ -136,6 +139,13 @@ class MooncakeProgram(FleetClient):
 
     async def remove_all(self):
         await asyncio.to_thread(self._store.remove_all, force=True)  # A second put leases its key.
+
+    async def _put_values(self, keys, values):
+        store = self._store
+        parts = [np.array_split(np.frombuffer(value, np.uint8), 3) for value in values]
+        codes = await asyncio.to_thread(store._call_batch, keys, lambda client: store._add(client, keys, parts))
+        if any(codes):
+            raise PeerUnavailableError(f"put returned {codes}")
 
     def _connect(self, _, address, options):
         self._store = MooncakeDistributedStore()

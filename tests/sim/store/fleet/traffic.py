@@ -111,7 +111,7 @@ class Traffic:
         async def change_other_keys():
             for log in order.logs if has_deletes else [order.puts]:
                 for _ in range(LOG_CAPACITY // 4):
-                    order.record(log, self._random.randbytes(16), order.clock.stamp(), origin)
+                    order.record(log, [(self._random.randbytes(16), order.clock.stamp())], origin)
 
         world.log(f"a flood of puts{' and deletes' * has_deletes} on {host.name}")
         world.contract.turn_over_logs()

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 
 from tests.sim.loop import Life
+from tests.sim.store.batches import count_extra_values
 from tests.sim.store.fleet.calls import Calls
 from tests.sim.store.fleet.contract import Contract, Item
 from tests.sim.store.fleet.copies import Copies
@@ -62,7 +63,8 @@ class FleetWorld(Run):
             self._start_clients(host)
         await asyncio.sleep(0.01)
         clients = [each for each in self.list_clients() if each.host in hosts]
-        if not await self.attach(clients, 4):
+        # A starting sidecar waits 2 s for a throttled bucket, which is as long as four tries take.
+        if not await self.attach(clients, 6 if self.is_calm else 4):
             if self.is_calm:
                 self.violate("stuck: a client cannot attach although no fault is in effect")
             for host in hosts:
@@ -166,6 +168,8 @@ class FleetWorld(Run):
                 is_chain = self.plan.has_chains and (tenant, name) != ("a", "x")
                 tags = self.calls.make_tags(self.random.choice((3, 9, 16, 16))) if is_chain else []
                 self.items.append(Item(tenant, model, name, tags))
+            if not self.plan.has_chains:
+                self.items += [Item("a", model, f"extra{number}") for number in range(count_extra_values(self.plan))]
 
     def _start_sidecar(self, host):
         """Start a sidecar, either alone with its old settings or in a new pod with others."""

@@ -14,10 +14,12 @@ from kvferry import errors
 from kvferry.clock import SystemClock
 from kvferry.control import Drain
 from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.proto.codec import api, rpc
+from kvferry.workers.client.store import values
 from kvferry.workers.session.holds import Hold
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing import markers
@@ -81,7 +83,7 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     sidecar = join("a")
     with connect(None, sidecar, **SMALL) as client:
         client.put_value("key", OLD)
-        for method in ("stamp_put", "record_deletes"):
+        for method in ("stamp_puts", "record_deletes"):
             monkeypatch.setattr(f"kvferry.kvstore.daemon.order.gate.Gate.{method}", lambda *_: None)
         with monkeypatch.context() as patch:
             patch.setattr("kvferry.kvstore.daemon.order.gate.Gate.is_dead", lambda *_: False)
@@ -89,6 +91,30 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     sidecar.stop()
     sidecar.start()
     assert connect(None, sidecar, **SMALL).get_value("key") == NEW
+
+
+@pytest.mark.parametrize("earlier", [None, (ReadServer, "find_values"), (EmbeddedDirectory, "locate_each")])
+def test_batch_is_one_read_from_a_peer_unless_that_or_the_directory_runs_an_earlier_release(join, connect, monkeypatch, earlier):
+    async def refuse(*_):
+        raise errors.ProtocolError("the method is not implemented")
+
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._SLOWEST_BYTES_PER_SECOND", 100.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader.compute_timeout", lambda _: 30.0)
+    if earlier:
+        monkeypatch.setattr(*earlier, refuse)
+    sidecar = join("b")
+    writer = connect(None, join("a"), **SMALL)
+    reader = connect(None, sidecar, **SMALL)
+    keys = [str(number) for number in range(6)]
+    stored = [make(number * BLOCK, number) for number in range(6)]
+    writer.put_values(keys, stored)
+    writer.put_value("reported last", b"value")
+    wait_until(lambda: reader.get_value("reported last"))
+    assert reader.get_values(["absent", *keys]) == [None, *stored]
+    num_reads = sum(each.reads for each in sidecar.status("store0").reads if each.outcome == "complete")
+    assert num_reads - 1 == (11 if earlier else 1)
+    reader.delete_value(keys[0])  # Each value has a chain of its own, so the others stay.
+    assert reader.delete_values(keys) == [False] + [True] * 5
 
 
 def test_replacing_or_deleting_a_key_also_updates_its_copy_on_another_sidecar(join, connect):
@@ -149,7 +175,7 @@ def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, 
     assert store.get("key") == NEW
 
 
-@pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
+@pytest.mark.parametrize("whole_value", [None, True, False], ids=["current client", "0.6 client", "earlier client"])
 def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_until_synced_with_peers(
     join, connect, monkeypatch, whole_value
 ):
@@ -170,7 +196,9 @@ def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_u
     assert markers.count_hits(sidecar, "acme") == markers.NUM_BLOCKS
     client = connect(SPEC, sidecar)
     client.delete_value("other")  # It attaches on first use.
-    monkeypatch.setattr(Hold, "lease", lambda hold, **_: lease(hold, whole_value=whole_value))
+    if whole_value is not None:
+        monkeypatch.setattr(values, "ValueCalls", values.SingleValueCalls)
+        monkeypatch.setattr(Hold, "lease", lambda hold, **_: lease(hold, whole_value=whole_value))
     with pytest.raises(errors.DeadlineExceededError):
         client.get_value("key", timeout=0.2)
     run(finish_catching_up())

@@ -19,7 +19,7 @@ from kvferry import errors
 from kvferry.kvstore.daemon.tiers import disk, keeper, restorer
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.workers.client.store import values
+from kvferry.workers.client.store import value_calls
 from tests.support import released
 from tests.workers.conftest import wait_until
 
@@ -289,7 +289,7 @@ def test_overlapping_reads_do_not_starve_a_put(connect, start_sidecar, monkeypat
     """Each of three readers keeps its blocks until another one has had its turn."""
     sidecar = start_sidecar()
     is_done = threading.Event()
-    run_copy = values.run_copy
+    run_copy = value_calls.run_copy
     reader = connect(None, sidecar)
     writer = connect(None, sidecar)
     writer.put_value("key", b"old")
@@ -297,16 +297,16 @@ def test_overlapping_reads_do_not_starve_a_put(connect, start_sidecar, monkeypat
 
     async def copy_after_the_next_reader(copy, nbytes):
         turns.append(copy)
-        while not nbytes and turns[-1] is copy and not is_done.is_set():  # noqa: ASYNC110 - lookups copy no bytes
+        while nbytes == len(b"old") and turns[-1] is copy and not is_done.is_set():  # noqa: ASYNC110 - a put copies whole blocks
             await asyncio.sleep(0.001)
         return await run_copy(copy, nbytes)
 
     def read():
         while not is_done.is_set():
-            if reader.lookup_value("key") is None:
+            if reader.get_value("key") is None:
                 turns.append(None)
 
-    monkeypatch.setattr(values, "run_copy", copy_after_the_next_reader)
+    monkeypatch.setattr(value_calls, "run_copy", copy_after_the_next_reader)
     with ThreadPoolExecutor(3) as threads:
         readers = [threads.submit(read) for _ in range(3)]
         try:

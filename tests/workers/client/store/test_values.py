@@ -16,9 +16,8 @@ from kvferry import errors
 from kvferry.control import FindBlocks
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
-from kvferry.workers.client.store import values
+from kvferry.workers.client.store import value_calls
 from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
-from kvferry.workers.session.holds import Hold
 from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
 from tests.workers.conftest import SPEC, random_kv, run, wait_until
 
@@ -114,7 +113,7 @@ def test_concurrent_overwrites_never_produce_a_mix_of_two_values(connect, start_
 
 def test_put_overwrites_a_value_that_is_stored_under_its_key_while_the_put_is_in_progress(connect, start_sidecar, monkeypatch):
     sidecar = start_sidecar()
-    run_copy = values.run_copy
+    run_copy = value_calls.run_copy
     client = connect(None, sidecar)
     other = connect(None, sidecar)
     client.put_value("key", b"old")
@@ -124,37 +123,9 @@ def test_put_overwrites_a_value_that_is_stored_under_its_key_while_the_put_is_in
         await other._put_values(["key"], [b"restored"], 0, None)
         return await run_copy(*arguments)
 
-    monkeypatch.setattr(values, "run_copy", interrupt)
+    monkeypatch.setattr(value_calls, "run_copy", interrupt)
     client.put_value("key", b"new")
     assert client.get_value("key") == b"new"
-
-
-def test_reading_a_value_from_memory_takes_one_lease_call_to_the_sidecar(connect, monkeypatch):
-    client = connect(None, **SMALL)
-    lease = Hold.lease
-    leases = []
-    client.put_value("key", make(3 * BLOCK))
-    monkeypatch.setattr(Hold, "lease", lambda hold, **options: leases.append(hold) or lease(hold, **options))
-    assert (client.get_value("key"), len(leases)) == (make(3 * BLOCK), 1)
-    monkeypatch.setattr(Hold, "lease", lambda hold, **_: leases.append(hold) or lease(hold))  # as a released sidecar serves it
-    assert (client.get_value("key"), len(leases)) == (make(3 * BLOCK), 3)
-
-
-def test_client_sends_its_queued_sidecar_calls_before_it_starts_a_long_copy(connect, start_sidecar, monkeypatch):
-    client = connect(None, start_sidecar(store_bytes="4MiB"))
-    client.put_value("first", b"attaches the client")
-    channel = client._store.attachment.framed
-    stored = [make(512 << 10, seed) for seed in range(3)]
-    num_unsent = []
-
-    async def copy_inline(copy, _):
-        num_unsent.append(len(channel._unsent))
-        return copy()
-
-    monkeypatch.setattr(values, "run_copy", copy_inline)
-    client.put_values(["a", "b", "c"], stored)
-    assert client.get_values(["a", "b", "c"]) == stored
-    assert num_unsent == [0] * 6
 
 
 def test_delete_waits_for_a_reader(connect):

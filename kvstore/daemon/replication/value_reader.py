@@ -1,0 +1,90 @@
+"""Reads a batch of values from peers' memory, with one directory lookup, and with two calls and one transfer for each peer.
+
+The restorer reads what this leaves out, one value at a time: values on a disk, stale copies, and those of older peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from itertools import chain, count, pairwise
+
+from kvferry.control import OpenGrant, ReadBlocks
+from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError, ProtocolError
+from kvferry.handoff import Ticket
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.replication.copying import name_copy
+from kvferry.kvstore.daemon.replication.peer_reader import PeerReader, compute_timeout
+from kvferry.kvstore.value_batches import FindValues
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.types import decode_owner
+
+# One transfer has at most this size, so that it times out before the client's call. The restorer reads larger values.
+_MAX_BYTES = 64 << 20
+
+
+class ValueReader:
+    """Fills a pool's misses of values from its peers. Event loop only."""
+
+    def __init__(self, node: CachePool, peers: PeerReader, channels: Channels) -> None:
+        self._node = node
+        self._peers = peers
+        self._channels = channels
+        self._numbers = count(1)
+
+    async def bring(self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> list[BlockKey]:
+        """Cache up to ``max_blocks`` of values from the peer that has the most of them. Return the heads that no peer has."""
+        holders = await self._peers.find_holders(heads)
+        if holders is None:
+            return []
+        if holders:
+            peer, held = holders[0]
+            try:
+                await self._read(peer, held, namespace, max_blocks)
+            except (OutOfBlocksError, OverloadedError, ProtocolError):
+                pass  # A pool is busy, or the peer runs an earlier release.
+            except KvferryError as error:
+                self._peers.note_failure(peer, error)
+        listed = set(chain.from_iterable(held for _, held in holders))
+        return [head for head in heads if head not in listed]
+
+    async def _read(self, peer: NodeInfo, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> None:
+        node = self._node
+        store = node.generation.store
+        layout = store.layout
+        is_current = await node.gate.require_source(peer, namespace)
+        wanted = FindValues(tuple(heads), namespace, min(max_blocks, _MAX_BYTES // layout.block_bytes))
+        keys = await rpc.call(self._channels.to(peer.control), api.FIND_VALUES, wanted, compute_timeout(0), str(peer.address))
+        chains = _split_chains(keys, set(heads))
+        if not chains or not node.serves(store):
+            return
+        request = name_copy("values", node, next(self._numbers))
+        owner = decode_owner(request)
+        seconds = compute_timeout(len(keys) * layout.block_bytes)
+        grant = node.open_grant(OpenGrant(request, len(keys) * layout.block_tokens, (), seconds, namespace), counts=False)
+        try:
+            ticket = Ticket(grant, node.address, node.endpoint, layout, store.fingerprint)
+            reading = ReadBlocks(ticket, keys, namespace=namespace, heads=tuple(keys[start] for start in chains))
+            response = await rpc.call(self._channels.to(peer.control), api.READ_BLOCKS, reading, seconds, str(peer.address))
+            if response.report is None:
+                return
+            blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
+            node.reads.complete(response.report.path, len(blocks))
+            # A put or another read may have stored some of the values meanwhile.
+            stored = {key for key, block in zip(keys, store.find(keys), strict=True) if block is not None}
+            chains = {start: each for start, each in chains.items() if stored.isdisjoint(each)}
+            arrived = [keys[start] for start in chains]
+            store.ask(lambda pool, _: pool.count_value_misses(arrived))
+            store.seal_chains(owner, chains)
+            store.copied_at.put(blocks, node.clock.now())
+        finally:
+            store.release(owner, wanted=True)
+        node.gate.check_arrivals(arrived, namespace, is_source_current=is_current)
+
+
+def _split_chains(keys: Sequence[BlockKey], heads: Container[BlockKey]) -> dict[int, Sequence[BlockKey]]:
+    """Return the keys of each value, by the index of its head in ``keys``."""
+    starts = [index for index, key in enumerate(keys) if key in heads]
+    return {start: keys[start:end] for start, end in pairwise((*starts, len(keys)))}

@@ -1,0 +1,68 @@
+"""The messages with which a client reads or writes many values in one call. A value is named by its first block's key, or *head*.
+
+The sidecar serves as many values of a request as its pool has room for, and *defers* the others. The client requests those again
+once it has released its blocks. No caller thus waits for blocks while it holds some, and a batch may be larger than the pool.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvferry.keys import BlockKey, Namespace
+from kvferry.types import BlockId, OwnerId
+
+MAX_VALUES = 256
+"""The maximum number of values in a request, which bounds how long it blocks the sidecar's event loop."""
+
+# A response has one of these codes in place of the size of each value that was not served.
+MISSING = -1
+DEFERRED = -2
+EXISTS = -3
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseValues:
+    """Restores values and holds them for reading. With ``only_sizes``, the sidecar releases them itself."""
+
+    owner: OwnerId
+    heads: tuple[BlockKey, ...]
+    namespace: Namespace
+    retention_seconds: float
+    only_sizes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ReserveValues:
+    """Allocates blocks for values of ``sizes`` bytes, except for those whose heads exist in memory or on disk."""
+
+    owner: OwnerId
+    heads: tuple[BlockKey, ...]
+    sizes: tuple[int, ...]
+    namespace: Namespace
+    retention_seconds: float
+    key_salt: str
+
+
+@dataclass(frozen=True, slots=True)
+class CommitValues:
+    """Publishes the values that ``owner`` has written into its blocks, and releases those."""
+
+    owner: OwnerId
+    heads: tuple[BlockKey, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class FindValues:
+    """Asks a peer for up to ``max_blocks`` keys: those of the values that it can send from its memory."""
+
+    heads: tuple[BlockKey, ...]
+    namespace: Namespace
+    max_blocks: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeldValues:
+    """The size in bytes or the code of each requested value, and the blocks of those that have a size, in the same order."""
+
+    sizes: tuple[int, ...]
+    blocks: tuple[BlockId, ...]
