@@ -29,8 +29,9 @@ _PART_SECONDS = 0.03
 _MIN_PART_BYTES = 1 << 20
 # Less than this fraction of a part does not keep the link busy until another hand-off has started.
 _MIN_BACKLOG = 0.5
-# The oldest waiting hand-off sends one byte for this many that overtake it.
+# The oldest waiting hand-off sends one byte for this many that overtake it, from this long after it first had to wait.
 _MAX_OVERTAKING = 15
+_GRACE_SECONDS = 1.0
 # A hand-off is overdue if it has made no progress for this multiple of the time that its peer's bytes in flight should take.
 _OVERDUE = 2.0
 
@@ -58,6 +59,7 @@ class Turn(Struct, Generic[T], eq=False):
     bytes_in_flight: int = 0
     overtaken_bytes: int = 0
     progressed_at: float = 0.0
+    owed_from: float = math.inf
     is_backlogged: bool = False
     is_owed: bool = False
 
@@ -93,9 +95,10 @@ class Turns(Generic[T]):
     def admit(self, turn: Turn[T], num_bytes: int, now: float) -> bool:
         """Return whether a hand-off may start a part of about ``num_bytes``. Otherwise it is now waiting."""
         is_behind = bool(self._active) and self._is_behind(turn, now)
-        turn.is_owed = is_behind and turn.overtaken_bytes >= _MAX_OVERTAKING * num_bytes
+        turn.is_owed = is_behind and now >= turn.owed_from and turn.overtaken_bytes >= _MAX_OVERTAKING * num_bytes
         if is_behind and not turn.is_owed:
             self.waiting[turn] = None
+            turn.owed_from = min(turn.owed_from, now + _GRACE_SECONDS)
             return False
         turn.overtaken_bytes = 0
         self.waiting.pop(turn, None)

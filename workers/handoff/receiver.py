@@ -34,6 +34,9 @@ __all__ = ["Incoming", "Receiver", "to_watches"]
 _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 _RETRY_SECONDS = 0.1
 _MAX_PEERS = 4096
+# Small parts cost CPU time and help only if loads compete. They are this much larger if none have done so for a while.
+_IDLE_PART_FACTOR = 8
+_CONTENTION_SECONDS = 60.0
 
 
 class Demand(Struct, frozen=True):
@@ -142,6 +145,7 @@ class Receiver:
         self._loop = loop
         self._now = loop.time if loop else time.monotonic
         self._has_timer = False
+        self._contended_at = -math.inf
 
     def load(self, load: Incoming) -> None:
         """Start receiving a request's KV from its prefill ranks.
@@ -233,12 +237,14 @@ class Receiver:
 
         A short load in place does without, if its prefill may still run. It then saves the watch, and only its sender orders it.
         """
+        request = demand.request
+        if any(other.demand and other.demand.request.name != request.name for other in self._loads):
+            self._contended_at = self._now()
         if load.watched and not self._memory.max_blocks:
-            is_short = demand.num_blocks * self._block_bytes <= MAX_CREDITS * self._turns.choose_part_bytes(demand.peer)
+            is_short = demand.num_blocks <= MAX_CREDITS * self._count_part_blocks(demand.peer)
             if (is_short and self._turns.is_empty) or demand.peer not in self._splitting_peers:
                 load.watched = ()
                 return
-        request = demand.request
         num_tokens = demand.num_blocks * self._block_tokens
         load.turn = self._turns.create(load, request.name, demand.peer, demand.namespace, num_tokens, request.seconds / 2)
 
@@ -287,11 +293,16 @@ class Receiver:
             return m.MAX_BLOCKS
         if not (self._memory.max_blocks or load.turn.peer in self._splitting_peers):
             return load.plan.num_left
-        num_blocks = max(1, self._turns.choose_part_bytes(load.turn.peer) // self._block_bytes)
+        num_blocks = self._count_part_blocks(load.turn.peer)
         if not load.segments and load.plan.num_left <= MAX_CREDITS * num_blocks:
             return load.plan.num_left
         # Equal parts that start together also end together, and would leave the link idle until the next ones arrive.
         return max(1, num_blocks * (len(load.segments) + 1) // MAX_CREDITS)
+
+    def _count_part_blocks(self, peer: Hashable) -> int:
+        is_contended = bool(self._turns.waiting) or self._now() - self._contended_at < _CONTENTION_SECONDS
+        num_bytes = self._turns.choose_part_bytes(peer) * (1 if is_contended else _IDLE_PART_FACTOR)
+        return max(1, num_bytes // self._block_bytes)
 
     def _lacks_room(self, load: Incoming, num_slots: int) -> bool:
         """Return whether a load must end a segment first. Only one without any queues for slots, so that queue stays short."""
@@ -351,6 +362,8 @@ class Receiver:
             self._splitting_peers.discard(peer)
         if answer.reports:
             now = self._now()
+            if answer.reports[0].queue_seconds:
+                self._contended_at = now
             # The senders' times leave out their waits, but can include earlier segments.
             reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
             seconds = min(reported, now - segment.posted_at)

@@ -15,7 +15,7 @@ _TOKENS_PER_SECOND = 300
 # The parts in flight and a probe of the link's capacity, which weigh much in so short a run.
 _SLACK_SECONDS = 0.3
 _MAX_MEAN_RATIO = 1.15
-_MAX_STARVED_SECONDS = 1.5
+_MAX_STARVED_SECONDS = 2.0
 _SLOW_SHARE = 0.1
 _BURST = 8
 _WARM_UP_SECONDS = 0.3

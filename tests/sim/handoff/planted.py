@@ -95,8 +95,8 @@ def slots_drained_while_in_use(original, pages, *_):
 
 
 @_replaces(BlockCredits, "take", "a receive lease waits for a prefill step")
-def credit_without_promise(original, plan, _, num_receivable):
-    return original(plan, None, num_receivable)
+def credit_without_promise(original, plan, _, *limits):
+    return original(plan, None, *limits)
 
 
 @_replaces(kinds, "find_mismatch", "wrong KV")

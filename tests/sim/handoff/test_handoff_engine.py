@@ -77,11 +77,17 @@ def test_handoff_invariants_hold_in_random_fault_scenarios_with_direct_device_tr
     require_invariants("direct", range(first, first + 16))
 
 
+def test_handoffs_take_turns_on_a_full_link():
+    require_invariants("full_link", (1, 4, 10))
+
+
 def test_every_kind_of_gpu_to_gpu_transfer_failure_falls_back_to_host_staging():
     require_invariants("direct_path_is_broken", range(32))
 
 
-@pytest.mark.parametrize("scenario", sorted(SCENARIOS.keys() - {"mixed", "random", "direct", "direct_path_is_broken"}))
+@pytest.mark.parametrize(
+    "scenario", sorted(SCENARIOS.keys() - {"mixed", "full_link", "random", "direct", "direct_path_is_broken"})
+)
 def test_handoff_invariants_hold_in_rare_races(scenario):
     require_invariants(scenario, {*range(6), *(seed for name, seed in FINDERS.values() if name == scenario)})
 
