@@ -170,12 +170,6 @@ class PeerReader:
         sources = await self._find_sources(locate) if self._node.lifecycle.takes_work else []
         return [(info, held[info.address]) for info, _ in sources] if is_supported else None
 
-    def note_failure(self, peer: NodeInfo, error: KvferryError) -> None:
-        """Skip a peer for a while after a read from it has failed."""
-        if isinstance(error, DeadlineExceededError):
-            self._node.stalls.suspect(peer.endpoint.tcp)
-        self._start_cooldown(peer.address, error)
-
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Fetch the prompt's blocks [first, end) from peer sidecars, but only as far as that is faster than recomputing."""
         # Normally the range is split among several peers. If it exceeds half of the local pool, use only one, because the pool
@@ -211,8 +205,9 @@ class PeerReader:
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
+                self._node.stalls.suspect(stripe.peer.endpoint.tcp)
                 self._node.costs.read(peer, stripe.end - stripe.first, self._clock.now() - started)
-            self.note_failure(stripe.peer, error)
+            self._start_cooldown(peer, error)
             why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
             num_cached = stripe.first
             detail = f"{peer}: {error.what}"

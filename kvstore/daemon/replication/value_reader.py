@@ -5,11 +5,13 @@ The restorer reads what this leaves out, one value at a time: values on a disk, 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Container, Sequence
 from itertools import chain, count, pairwise
 
+from kvferry.common.logs import shown
 from kvferry.control import OpenGrant, ReadBlocks
-from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
@@ -21,8 +23,10 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import decode_owner
 
-# One transfer has at most this size, so that it times out before the client's call. The restorer reads larger values.
-_MAX_BYTES = 64 << 20
+log = logging.getLogger(__name__)
+
+# One transfer has at most this size, so that it meets its timeout on a busy link. The restorer reads larger values.
+_MAX_BYTES = 16 << 20
 
 
 class ValueReader:
@@ -43,10 +47,9 @@ class ValueReader:
             peer, held = holders[0]
             try:
                 await self._read(peer, held, namespace, max_blocks)
-            except (OutOfBlocksError, OverloadedError, ProtocolError):
-                pass  # A pool is busy, or the peer runs an earlier release.
             except KvferryError as error:
-                self._peers.note_failure(peer, error)
+                # The restorer tries next, and decides whether the peer has failed. Its shorter reads may succeed on a slow link.
+                log.debug("cannot read a batch of values: %s", shown(peer=peer.address, error=error))
         listed = set(chain.from_iterable(held for _, held in holders))
         return [head for head in heads if head not in listed]
 

@@ -93,15 +93,23 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     assert connect(None, sidecar, **SMALL).get_value("key") == NEW
 
 
-@pytest.mark.parametrize("earlier", [None, (ReadServer, "find_values"), (EmbeddedDirectory, "locate_each")])
-def test_batch_is_one_read_from_a_peer_unless_that_or_the_directory_runs_an_earlier_release(join, connect, monkeypatch, earlier):
+@pytest.mark.parametrize(
+    ("failing", "error"),
+    [
+        (None, None),
+        ((ReadServer, "find_values"), errors.DeadlineExceededError),
+        ((EmbeddedDirectory, "locate_each"), errors.ProtocolError),
+    ],
+    ids=["healthy", "slow peer", "earlier router"],
+)
+def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, connect, monkeypatch, failing, error):
     async def refuse(*_):
-        raise errors.ProtocolError("the method is not implemented")
+        raise error("the call has failed")
 
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._SLOWEST_BYTES_PER_SECOND", 100.0)
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader.compute_timeout", lambda _: 30.0)
-    if earlier:
-        monkeypatch.setattr(*earlier, refuse)
+    if failing:
+        monkeypatch.setattr(*failing, refuse)
     sidecar = join("b")
     writer = connect(None, join("a"), **SMALL)
     reader = connect(None, sidecar, **SMALL)
@@ -112,7 +120,7 @@ def test_batch_is_one_read_from_a_peer_unless_that_or_the_directory_runs_an_earl
     wait_until(lambda: reader.get_value("reported last"))
     assert reader.get_values(["absent", *keys]) == [None, *stored]
     num_reads = sum(each.reads for each in sidecar.status("store0").reads if each.outcome == "complete")
-    assert num_reads - 1 == (11 if earlier else 1)
+    assert num_reads - 1 == (11 if failing else 1)
     reader.delete_value(keys[0])  # Each value has a chain of its own, so the others stay.
     assert reader.delete_values(keys) == [False] + [True] * 5
 
