@@ -179,6 +179,13 @@ path_option = partial(
     PathPolicy.parse,
     metavar="POLICY",
 )
+streams_option = partial(
+    transfer_option,
+    None,
+    "Fixed number of TCP connections or RDMA queue pairs to each peer.",
+    positive=True,
+    default_text="2, and up to 32 TCP connections if that is faster",
+)
 verify_option = partial(
     transfer_option, Verify.SAMPLED, "Which received blocks are checked against the sender's checksums: none, a sample, or all."
 )

@@ -27,6 +27,7 @@ from kvferry.config.common import (
     pool_bytes_option,
     quota_option,
     storage_option,
+    streams_option,
     tenant_warnings,
     transfer_option,
     verify_option,
@@ -164,7 +165,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
         values.parse_rate,
         metavar="RATE",
     )
-    streams: int = transfer_option(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
+    streams: int | None = streams_option()
     verify: Verify = verify_option()
     data_from: str = transfer_option(
         "",

@@ -35,8 +35,8 @@ from kvferry.config.common import (
     quota_option,
     request_timeout_option,
     storage_option,
+    streams_option,
     tenant_warnings,
-    transfer_option,
     verify_option,
 )
 from kvferry.config.rdma import RdmaOptions
@@ -58,7 +58,7 @@ class UpConfig(RdmaOptions):
     host: str = host_option()
     port: int = port_option(8000)
     path: PathPolicy = path_option()
-    streams: int = transfer_option(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
+    streams: int | None = streams_option()
     verify: Verify = verify_option()
     pool_bytes: int = pool_bytes_option()
     arena_dir: Path | None = arena_dir_option()

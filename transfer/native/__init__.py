@@ -27,6 +27,7 @@ __all__ = [
     "Link",
     "Polled",
     "Status",
+    "TcpControls",
     "TrafficNumber",
     "Verb",
     "call_batched",
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
         Hasher,
         HashWorkers,
         Polled,
+        TcpControls,
         call_batched,
         copy_and_hash,
         open_block_window,
@@ -97,6 +99,7 @@ else:
     Hasher = getattr(_chosen, "Hasher", None)
     HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)
+    TcpControls = getattr(_chosen, "TcpControls", None)
     copy_and_hash = getattr(_chosen, "copy_and_hash", None)
     open_block_window = getattr(_chosen, "open_block_window", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)

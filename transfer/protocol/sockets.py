@@ -56,7 +56,7 @@ def set_options(sock: socket.socket) -> None:
     if sock.family == socket.AF_UNIX:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if _is_same_host(sock):
+    if is_same_host(sock):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _LOCAL_SEND_BYTES)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_SECONDS)
@@ -65,7 +65,7 @@ def set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKED_MILLISECONDS)
 
 
-def _is_same_host(sock: socket.socket) -> bool:
+def is_same_host(sock: socket.socket) -> bool:
     try:
         return bool(sock.getpeername()[0] == sock.getsockname()[0])
     except OSError:  # The socket is already disconnected, which the first I/O call will report.

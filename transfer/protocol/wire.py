@@ -186,6 +186,7 @@ class Hello:
         target: The name of the pool to connect to, because several pools can share one TCP port. Older versions send none.
         survey: If set, the connection only tests RDMA connectivity between these pairs of addresses, and ``queue`` is absent. An
             empty list just asks for the peer's RDMA addresses.
+        is_extra: The link works without this connection, so a target that is short of descriptors should refuse it.
     """
 
     identity: Identity
@@ -197,6 +198,7 @@ class Hello:
     checksums: bool = True
     target: str = ""
     survey: tuple[TrialRequest, ...] | None = None
+    is_extra: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -390,6 +392,8 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
                 request["queue"] = asdict(queue)
             if frame.survey is not None:
                 request["survey"] = [[_trial_queue_fields(each.queue), each.destination] for each in frame.survey]
+            if frame.is_extra:
+                request["extra"] = True
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
         case Welcome(identity, regions, rail, checksums_at):
             response: dict[str, Any] = {"regions": _region_fields(regions), "checksums_at": checksums_at}
@@ -447,7 +451,8 @@ def _read_hello(body: bytes) -> Hello:
     if not isinstance(target := fields.get("target", ""), str):
         raise ValueError("the target must be a node name")
     survey = _read_list(fields["survey"], MAX_TRIALS, _read_trial_request) if "survey" in fields else None
-    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target, survey)
+    is_extra = checked.flag(fields.get("extra", False))
+    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target, survey, is_extra)
 
 
 def _read_welcome(body: bytes) -> Welcome:

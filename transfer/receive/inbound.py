@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from kvferry import security
+from kvferry.common import open_files
 from kvferry.common.logs import shown
 from kvferry.common.refusals import Refused
 from kvferry.errors import (
@@ -367,6 +368,8 @@ class InboundHandshake:
         require_same_fingerprint(self._identity.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
         require_compatible(self._identity.layout, hello.identity.layout, str(hello.identity.address))
         _require_common_shard(self._identity.layout, hello.identity.layout, self._where())
+        if hello.is_extra and open_files.is_reserved(2 * self._sock.fileno()):  # Half of the files stay free for new links.
+            raise open_files.create_limit_error("the receiving sidecar")
         if not hello.checksums:
             self._handle_missing_checksums(hello)
 

@@ -84,6 +84,8 @@ def show_recommended_streams(console: Console, enough: Mapping[str, Mapping[int,
     for path, streams in enough.items():
         figures = ", ".join(f"{count} for {size_text(size)} pages" for size, count in streams.items())
         console.print(f"{path}: recommended --streams: {figures}", markup=False, soft_wrap=True)
+    if "tcp" in enough:
+        console.print("Between hosts, leave --streams unset: each TCP link then finds its own number.", soft_wrap=True)
 
 
 def show_sweep(console: Console, gains: Mapping[tuple[int, str], float], flags: Mapping[str, Mapping[int, str]]) -> None:

@@ -109,6 +109,12 @@ nb::list poll_link(const PyLink& self, double seconds) {
     return out;
 }
 
+// The part of a TCP link's API that the pure-Python fallback lacks.
+struct TcpControls {
+    explicit TcpControls(const PyLink& owner) : link(owner.tcp()) { require(link != nullptr, "expected a TCP link"); }
+    TcpLink* link;
+};
+
 }  // namespace
 
 void bind_link(nb::module_& m) {
@@ -151,6 +157,19 @@ void bind_link(nb::module_& m) {
             if (self.tcp())
                 for (auto& s : self.tcp()->stats()) out.append(nb::make_tuple(s.nbytes, s.seconds));
             return out;
+        });
+
+    using WithoutGil = nb::call_guard<nb::gil_scoped_release>;
+    nb::class_<TcpControls>(m, "TcpControls")
+        .def(nb::init<const PyLink&>(), "link"_a, nb::keep_alive<1, 2>())
+        .def_prop_ro("outstanding_bytes", [](TcpControls& self) { return self.link->outstanding_bytes(); })
+        .def("use_streams", [](TcpControls& self, size_t count) { self.link->use_streams(count); })
+        .def("set_slice_bytes", [](TcpControls& self, uint64_t nbytes) { self.link->set_slice_bytes(nbytes); })
+        .def("set_max_unacked", [](TcpControls& self, uint64_t nbytes) { self.link->set_max_unacked(nbytes); })
+        .def("close_parked_streams", [](TcpControls& self) { self.link->close_parked_streams(); }, WithoutGil())
+        .def("measure", [](TcpControls& self) {
+            TcpLink::Progress progress = self.link->measure();
+            return nb::make_tuple(progress.acked_bytes, progress.busy_seconds, progress.min_rtt_seconds);
         });
 }
 

@@ -22,17 +22,19 @@ Command Job::command() const {
 }
 
 void Batches::split(Batch& batch, uint64_t slice_bytes) {
+    uint64_t piece_bytes = std::min(slice_bytes, kSliceBytes);
+    uint64_t max_unsplit_bytes = kMaxUnsplitBytes / kSliceBytes * piece_bytes;
     bool has_oversized = false;
     for (const Extent& e : batch.extents) {
         batch.nbytes += e.length;
-        has_oversized |= e.length > kSliceBytes;
+        has_oversized |= e.length > piece_bytes;
     }
-    if (batch.nbytes <= kMaxUnsplitBytes) slice_bytes = kMaxUnsplitBytes;
+    if (batch.nbytes <= max_unsplit_bytes) slice_bytes = max_unsplit_bytes;
     else if (has_oversized) {
         std::vector<Extent> pieces;
         for (const Extent& e : batch.extents)
-            for (uint64_t done = 0; done < e.length; done += kSliceBytes)
-                pieces.push_back({e.src + done, e.dst + done, std::min(kSliceBytes, e.length - done)});
+            for (uint64_t done = 0; done < e.length; done += piece_bytes)
+                pieces.push_back({e.src + done, e.dst + done, std::min(piece_bytes, e.length - done)});
         batch.extents = std::move(pieces);
     }
     Slice slice{0, 0, 0};
@@ -135,9 +137,11 @@ Status Batches::add(std::shared_ptr<Batch> batch, double now) {
                 other->started > latest)
                 latest = other->started, batch->previous = other;
     }
+    if (by_id_.empty()) busy_since_ = now;
     by_id_[batch->request.id] = batch;
     extents_ += batch->extents.size();
     bytes_ += batch->nbytes;
+    unacked_bytes_ += batch->nbytes;
     live_.store(by_id_.size(), std::memory_order_release);
     earliest_ = std::min(earliest_.load(), batch->request.deadline);
     if (batch->request.deadline <= now) complete(batch, Status::deadline, now);
@@ -245,6 +249,10 @@ bool Batches::acknowledge(uint64_t op, uint32_t slice, Status status, double now
     if (slice >= batch->slices.size() || !batch->slices[slice].in_flight) return false;
     update_in_flight(*batch, slice, -1);
     ++batch->num_acked;
+    if (!batch->complete) {
+        batch->acked_bytes += batch->slices[slice].nbytes;
+        unacked_bytes_ -= batch->slices[slice].nbytes;
+    }
     if (status != Status::ok && batch->status == Status::ok) batch->status = status;
     complete_if_done(batch, now);
     return true;
@@ -271,9 +279,10 @@ void Batches::complete(const std::shared_ptr<Batch>& batch, Status status, doubl
     batch->aborted = true;  // Prevents a requeued slice from being retried.
     batch->status = status;
     batch->local.reset();
-    by_id_.erase(batch->request.id);
+    if (by_id_.erase(batch->request.id) && by_id_.empty()) busy_seconds_ += now - busy_since_;
     extents_ -= batch->extents.size();
     bytes_ -= batch->nbytes;
+    unacked_bytes_ -= batch->nbytes - batch->acked_bytes;
     completions_.push_back(
         {batch->request.id, status, status == Status::ok ? batch->nbytes : 0, std::max(0.0, now - batch->started)});
     ready_.store(completions_.size(), std::memory_order_release);
@@ -303,6 +312,11 @@ std::vector<uint64_t> Batches::expired(double now) {
         else earliest_ = std::min(earliest_.load(), batch->request.deadline);
     }
     return ids;
+}
+
+double Batches::busy_seconds(double now) {
+    std::lock_guard lock(mutex_);
+    return busy_seconds_ + (by_id_.empty() ? 0 : now - busy_since_);
 }
 
 double Batches::next_deadline() { return has_batches() ? earliest_.load() : INFINITY; }

@@ -57,6 +57,7 @@ struct Batch {
     uint32_t next = 0;
     std::vector<uint32_t> retries;  // Stack of slices to send again.
     uint32_t num_acked = 0;
+    uint64_t acked_bytes = 0;
     uint32_t in_flight = 0;
     int num_pins = 0;
     bool queued = false;
@@ -122,6 +123,8 @@ public:
     // Returns the IDs of batches that are past their deadline.
     std::vector<uint64_t> expired(double now);
     double next_deadline();
+    // Returns the total time during which a batch was outstanding.
+    double busy_seconds(double now);
     // Completes every batch with `status`. Call this only once all memory access has stopped and no reply can arrive.
     void fail_all(Status status, double now);
 
@@ -135,6 +138,8 @@ public:
     bool has_completions() const { return ready_.load(std::memory_order_acquire) != 0; }
     bool has_batches() const { return live_.load(std::memory_order_acquire) != 0; }
     uint64_t outstanding_bytes() const { return bytes_.load(std::memory_order_relaxed); }
+    // Like outstanding_bytes(), but without the slices that have been acknowledged.
+    uint64_t unacked_bytes() const { return unacked_bytes_.load(std::memory_order_relaxed); }
     // Totals over the slices that are taken but not yet acknowledged.
     uint64_t in_flight_bytes() const { return in_flight_bytes_.load(std::memory_order_relaxed); }
     uint64_t in_flight_slices() const { return in_flight_slices_.load(std::memory_order_relaxed); }
@@ -160,12 +165,15 @@ private:
     unsigned taken_ = 0;
     size_t extents_ = 0;
     bool lost_ = false;
+    double busy_since_ = 0;
+    double busy_seconds_ = 0;
     std::atomic<double> earliest_{INFINITY};
     std::atomic<size_t> queued_{0};
     std::vector<Completion> completions_;
     std::atomic<size_t> ready_{0};
     std::atomic<size_t> live_{0};
     std::atomic<uint64_t> bytes_{0};
+    std::atomic<uint64_t> unacked_bytes_{0};
     std::atomic<uint64_t> in_flight_bytes_{0};
     std::atomic<uint64_t> in_flight_slices_{0};
 };

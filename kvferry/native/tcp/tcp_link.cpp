@@ -30,6 +30,8 @@ void TcpLink::add_stream(Fd sock) {
         std::lock_guard lock(streams_mutex_);
         if (ended_) throw std::invalid_argument("the link has ended");
         streams_.push_back(stream);
+        park_surplus();
+        limit_unsent(*stream);
         if (!note_stream_) note_stream_ = stream.get();
         ++running_;
     }
@@ -48,7 +50,7 @@ void TcpLink::add_stream(Fd sock) {
 
 size_t TcpLink::streams() {
     std::lock_guard lock(streams_mutex_);
-    return streams_.size();
+    return static_cast<size_t>(std::count_if(streams_.begin(), streams_.end(), [](auto& stream) { return !stream->retired; }));
 }
 
 std::vector<TcpLink::StreamStats> TcpLink::stats() {
@@ -64,7 +66,7 @@ std::vector<TcpLink::StreamStats> TcpLink::stats() {
 Status TcpLink::submit(const Request& request, std::vector<Extent> extents) {
     if (ended_) return Status::peer_lost;
     std::shared_ptr<Batch> batch;
-    Status status = prepare(request, extents, batch);
+    Status status = prepare(request, extents, batch, choose_slice_bytes(extents));
     if (status != Status::ok) return status;
     bool small = batch->extents.size() <= kInlineExtents && batch->nbytes <= kInlineBytes;
     size_t slices = batch->slices.size();
@@ -82,7 +84,7 @@ bool TcpLink::send_inline(Stream* required) {
     for (auto& stream : streams_) {
         if (required && required != stream.get()) continue;
         std::unique_lock own(stream->mutex, std::try_to_lock);
-        if (!own || stream->sending || stream->broken) continue;
+        if (!own || stream->sending || stream->broken || stream->parked) continue;
         Step step = send(*stream);
         own.unlock();
         if (step == Step::blocked || step == Step::broken) activate(*stream);
@@ -127,10 +129,10 @@ void TcpLink::activate(Stream& stream) {
 void TcpLink::activate_for(size_t slices) {
     std::atomic_thread_fence(std::memory_order_seq_cst);
     std::lock_guard lock(streams_mutex_);
-    auto idle = [](auto& stream) { return !stream->active && !stream->broken && !stream->awaits_ack; };
+    auto idle = [](auto& stream) { return !stream->active && !stream->broken && !stream->awaits_ack && !stream->parked; };
     bool enough_idle = slices <= static_cast<size_t>(std::count_if(streams_.begin(), streams_.end(), idle));
     for (auto& stream : streams_) {
-        if (enough_idle && (!slices || !idle(stream))) continue;
+        if (stream->parked || (enough_idle && (!slices || !idle(stream)))) continue;
         activate(*stream);
         if (enough_idle) --slices;
     }
@@ -251,7 +253,8 @@ void TcpLink::remove_stream(const std::shared_ptr<Stream>& stream) {
     std::lock_guard lock(streams_mutex_);
     streams_.erase(std::find(streams_.begin(), streams_.end(), stream));
     note_stream_ = streams_.empty() ? nullptr : streams_.front().get();
-    if (broken) ++broken_;
+    if (broken && !s.retired) ++broken_;
+    park_surplus();
     for (auto& other : streams_) activate(*other);
     if (!--running_ && ended_) fail_all();
     notify();
@@ -260,7 +263,7 @@ void TcpLink::remove_stream(const std::shared_ptr<Stream>& stream) {
 
 // Returns whether a slice or note is queued that this stream could send.
 bool TcpLink::has_more(const Stream& s) {
-    if (batches_.has_slices()) return true;
+    if (!s.parked && batches_.has_slices()) return true;
     std::lock_guard lock(notes_mutex_);
     return !notes_.empty() && note_stream_ == &s;
 }
@@ -307,10 +310,10 @@ TcpLink::Step TcpLink::drive(Stream& s, Waiter& waiter) {
 
 // Continues drive() when only the peer can unblock the stream. `is_full` is whether the socket accepts no more bytes.
 TcpLink::Step TcpLink::await_peer(Stream& s, Waiter& waiter, bool is_full) {
-    bool expects_soon = true;
+    bool expects_soon = slice_bytes_ == kSliceBytes;  // Smaller slices mean a slow stream, whose socket stays full for long.
     if (!is_full) {
         std::lock_guard lock(s.mutex);
-        if (s.unacked_bytes < max_unacked_ && batches_.has_slices()) waiter.wake_at(now() + kRetrySeconds);
+        if (may_take_slice(s) && batches_.has_slices()) waiter.wake_at(now() + kRetrySeconds);
         // The reply to a large send takes longer than a wake-up. Spinning for it would add 10% CPU time to a 400 KiB batch.
         expects_soon = s.in_payload || s.unacked_bytes <= kMaxSpinBytes;
     }

@@ -30,6 +30,22 @@ public:
     };
     std::vector<StreamStats> stats();
 
+    struct Progress {
+        uint64_t acked_bytes;  // By the peer's kernel, on streams in use. That is smoother than a count of slices.
+        double busy_seconds;
+        double min_rtt_seconds;
+    };
+    Progress measure();
+    uint64_t outstanding_bytes() const { return batches_.outstanding_bytes(); }
+    // Spreads the slices over the oldest `count` streams. The others are parked: they finish theirs, and stay connected.
+    void use_streams(size_t count);
+    // Closes the parked streams that have nothing in flight. They do not count as broken.
+    void close_parked_streams();
+    // Sets the slice size of later batches, and limits the unsent bytes in each socket to match.
+    void set_slice_bytes(uint64_t nbytes);
+    // A stream takes no further slice while it has this many unacknowledged bytes.
+    void set_max_unacked(uint64_t nbytes) { max_unacked_ = nbytes ? nbytes : 1; }
+
     Status submit(const Request& request, std::vector<Extent> extents) override;
     void cancel(uint64_t batch) override;
     Status note(const std::string& data) override;
@@ -44,6 +60,9 @@ private:
         std::atomic<TaskId> task{0};
         std::atomic<bool> active{false};  // The stream's own task is driving it or is about to.
         std::atomic<bool> broken{false};
+        std::atomic<bool> parked{false};
+        bool retired = false;                   // It is closing on purpose. Guarded by `streams_mutex_`, like the next.
+        uint64_t acked_bytes = 0;               // At the previous measure().
         std::atomic<bool> watched{false};       // The sleeping poller wakes up when the socket is readable.
         std::atomic<bool> awaits_ack{false};    // Its task left an ACK to the poller, so the stream may be stalled.
         std::mutex drive;                       // Held by the thread that drives the stream.
@@ -114,14 +133,23 @@ private:
     void abort_batch(uint64_t batch, Status status);
     void activate_for(size_t slices);
     void activate_all();
+    void park_surplus();
+    void limit_unsent(const Stream& stream) const;
+    bool may_take_slice(const Stream& stream) const;
+    uint64_t choose_slice_bytes(const std::vector<Extent>& extents) const;
 
-    const uint64_t max_unacked_;
+    std::atomic<uint64_t> max_unacked_;
     Batches batches_{false, true};
     CpuBalancer balancer_;  // Spreads the streams over the CPUs.
     std::mutex streams_mutex_;
     std::vector<std::shared_ptr<Stream>> streams_;
     std::condition_variable stream_exited_;
     size_t running_ = 0;
+    size_t max_used_streams_ = SIZE_MAX;
+    uint64_t acked_bytes_ = 0;
+    int max_unsent_bytes_ = 0;  // 0 is the system's default.
+    std::atomic<size_t> num_shares_{1};  // The number of streams in use, once use_streams() has been called.
+    std::atomic<uint64_t> slice_bytes_{kSliceBytes};
     std::mutex notes_mutex_;
     std::deque<std::string> notes_;
     std::atomic<Stream*> note_stream_{nullptr};  // One stream carries all notes, to keep them in order.

@@ -20,7 +20,7 @@ bool TcpLink::next_frame(Stream& s) {
             return true;
         }
     }
-    if (s.unacked_bytes >= max_unacked_ || !batches_.take(s.job)) return false;
+    if (!may_take_slice(s) || !batches_.take(s.job)) return false;
     build_frame(s, s.job);
     s.is_slice = true;
     return true;

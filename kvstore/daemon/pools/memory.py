@@ -36,7 +36,7 @@ from kvferry.transfer.protocol.wire import Identity, make_device_address
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transports.paths import transports
-from kvferry.transfer.transports.tcp import TcpOptions
+from kvferry.transfer.transports.tcp import DEFAULT_MAX_STREAMS, DEFAULT_STREAMS, TcpOptions
 from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.adapters import Adapters, allowed_ports, has_ready_port, require_software
 from kvferry.transfer.verbs.device import Port as RdmaPort
@@ -215,9 +215,14 @@ class PoolMemory:
         config = self._config
         clock = SystemClock()
         self._fabric.watch_ports(regions.adapters.ports)
-        paths = transports(
-            identity, regions, clock, TcpOptions(config.streams, (), self._fabric.watch_connection, self._tcp_rails, node.stalls)
+        tcp = TcpOptions(
+            streams=config.streams or DEFAULT_STREAMS,
+            max_streams=config.streams or DEFAULT_MAX_STREAMS,
+            on_connect=self._fabric.watch_connection,
+            rails=self._tcp_rails,
+            stalls=node.stalls,
         )
+        paths = transports(identity, regions, clock, tcp)
         weights = {each.namespace: each.weight for each in config.bandwidth}
         return Engine(
             node.address,

@@ -14,12 +14,14 @@ from kvferry.errors import PeerUnavailableError, PermissionDeniedError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.security import Credentials, PeerRole
+from kvferry.transfer import native
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.protocol.wire import Identity, StartTls, Welcome, encode
 from kvferry.transfer.send import connect
 from kvferry.types import Path
 from tests.support.certificates import Pki
 from tests.transfer.hand_made import Writer
+from tests.transfer.transports.paced_rig import PacedLink
 from tests.transfer.transports.target_rig import LAYOUT, Target, address
 
 SECONDS = 30
@@ -125,3 +127,11 @@ def test_client_rejects_a_server_certificate_with_the_wrong_role_or_ca(pki, tmp_
         pool.submit(authenticate_client, far, served, list(PeerRole), "target", SECONDS)
         with pytest.raises(PermissionDeniedError, match=reason):
             authenticate_server(near, Credentials(pki / "sidecar").get(), [PeerRole.SIDECAR], pytest.fail, SECONDS)
+
+
+@pytest.mark.skipif(native.TcpControls is None, reason="needs the native core")
+def test_link_adds_streams_with_mtls(pki, tmp_path):
+    security.configure(pki / "sidecar")
+    with PacedLink(tmp_path, 40e6, max_streams=4) as paced:
+        paced.send_until(lambda: paced.link.left() == 4)
+        paced.drain()
