@@ -117,7 +117,8 @@ class ReshardingAgent(TransferAgent):
                 unchanged.append(load)
             else:
                 source = replace(load.source, sharding=sharding, dp_rank=RESHARDING_OFFSET + (load.source.dp_rank or 0))
-                resharded.append(replace(load, source=source))
+                num_cached = load.cached_tokens // self._block_tokens
+                resharded.append(replace(load, source=source, cached_tokens=num_cached * self._secondary._block_tokens))
         if unchanged:
             super().load(unchanged)
         if resharded:
