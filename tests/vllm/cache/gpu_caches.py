@@ -85,12 +85,13 @@ def plan_cache(engine, config, layers):
         return kv_cache_utils.generate_scheduler_kv_cache_config(planned), planned
 
 
-def allocate(config, cache_config):
+def allocate(config, layers, cache_config):
     groups = cache_config.kv_cache_groups
     kernel = [min(config.kernel_block, get_traits(group).block_size) for group in groups] if config.kernel_block else None
-    if kernel and config.model in ("gdn", "kimi"):  # States are not split.
+    if kernel:  # States are not split.
+        states = {name for name, layer in layers.items() if layer.content == "state"}
         kernel = [
-            size if "model.layers.2.attn" in group.layer_names else config.block
+            config.block if any(name in states for name in group.layer_names) else size
             for size, group in zip(kernel, groups, strict=True)
         ]
     if config.hisparse:
@@ -218,7 +219,7 @@ def build_engine(engine, config):
     configure(engine, config)
     layers = make_layers(config)
     scheduled, planned = plan_cache(engine, config, layers)
-    stages = [(each, allocate(config, each)) for each in planned]
+    stages = [(each, allocate(config, layers, each)) for each in planned]
     # The formats in vllm_caches.json were recorded with this backend in every layer.
     engine.compilation_config.static_forward_context = dict.fromkeys(layers, make_module(config, "FLASH_ATTN"))
     as_recorded = describe_ranks(engine, config, layers, stages)

@@ -99,19 +99,23 @@ SHARED_IN_STORE = (
 # The ranks of these pairs have a second staging pool, which they must use exactly if their tensor-parallel sizes differ.
 RESHARDED = {
     "MiniMax M3": pair(Config("m3", "fp8", has_drafter=True), tp=4),
+    "MiniMax M3, blocks larger than slots": pair(Config("m3", block=32), tp=2),
     "MiniMax M3 with reshard": pair(Config("m3", tp=4, reshard=True), tp=2),
     "MiniMax M3 with stages": pair(Config("m3", pp=2), pp=1, tp=2),
     "Qwen3.5": pair(Config("gdn"), tp=2),
-    "Qwen3.5, unequal blocks": pair(Config("gdn", tp=4, kernel_block=16, backend="FLASHINFER"), tp=1, block=64),
+    "Qwen3.5, unsplit blocks": pair(Config("gdn", "fp8", block=80, layout="BLHNC"), tp=2, block=32),
+    "Qwen3.5, unequal blocks": pair(Config("gdn", tp=4, kernel_block=16, backend="FLASHINFER"), tp=1, block=64, kernel_block=32),
     "Qwen3.5, equal TP": pair(Config("gdn")),
     "GLM-5-Next": pair(Config("glm5", layout="BLHNC", tp=2), tp=1),
     "Kimi K3": pair(Config("kimi", tp=2, kernel_block=16), tp=1, block=32),
+    "Kimi K3, unsplit blocks": pair(Config("kimi", tp=2, block=48, backend="FLASH_ATTN_MLA"), tp=1, block=64),
 }
 # The last item is what the decode instance must log.
 INCOMPATIBLE = {
     "fp8 formats": (*pair(Config(cache_dtype="fp8"), cache_dtype="fp8_e5m2"), "--kv-cache-dtype fp8_e5m2"),
     "fp8 scales": (*pair(Config(cache_dtype="fp8"), scale=0.5), "KV scales"),
     "kernel blocks": (*pair(Config(block=64, kernel_block=16), kernel_block=32), "opaque pages"),
+    "blocks split on one side": (*pair(Config(block=64), kernel_block=16), "only one side's backend splits its blocks"),
     "unknown backend": (*pair(Config(backend="NEW_ATTN"), tp=2), "same --tensor-parallel-size"),
     "unknown backend and states": (*pair(Config("gdn", backend="NEW_ATTN"), tp=2), "same --tensor-parallel-size"),
     "indexer block sizes": (*pair(Config("v3.2", "fp8_ds_mla", block=64), block=32), "--block-size"),
@@ -119,6 +123,11 @@ INCOMPATIBLE = {
     "reshard on one side": (*pair(Config("gdn"), reshard=True), "reshard"),
     "state layouts": (*pair(Config("gdn", reshard=True), dim_first=True), "reshard"),
     "DCP by token": (*pair(Config("mla", tp=2), dcp=2, interleave=1), "--cp-kv-cache-interleave-size"),
+}
+# These have second pools, but their pages cannot be cut into equal units.
+NEED_EQUAL_BLOCKS = {
+    "tokens interleaved by DCP": pair(Config("kimi", tp=2, dcp=2, interleave=1, block=48, kernel_block=16), tp=4, block=16),
+    "rows that are not plain": pair(Config("gdn", backend="HPC_ATTN", block=32), tp=2, block=16),
 }
 # The fingerprints of these pairs match, so only the hand-off finds the difference.
 REFUSED_LATE = {
@@ -128,6 +137,9 @@ REFUSED_LATE = {
 }
 CONFIGS = list(
     dict.fromkeys(
-        each for table in (COMPATIBLE, RESHARDED, INCOMPATIBLE, REFUSED_LATE) for case in table.values() for each in case[:2]
+        each
+        for table in (COMPATIBLE, RESHARDED, INCOMPATIBLE, NEED_EQUAL_BLOCKS, REFUSED_LATE)
+        for case in table.values()
+        for each in case[:2]
     )
 )

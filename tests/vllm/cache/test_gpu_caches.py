@@ -18,7 +18,16 @@ from tests.fakes.vllm_store import StoreEngine, describe_rank
 from tests.kvstore.daemon.cluster import cluster_in, wait_for_release
 from tests.support.daemons import eventually
 from tests.vllm.cache.gpu_allocation import allocate_with
-from tests.vllm.cache.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, RESHARDED, SHARED_IN_STORE, Config
+from tests.vllm.cache.gpu_configs import (
+    COMPATIBLE,
+    INCOMPATIBLE,
+    NEED_EQUAL_BLOCKS,
+    NUM_BLOCKS,
+    REFUSED_LATE,
+    RESHARDED,
+    SHARED_IN_STORE,
+    Config,
+)
 from tests.vllm.cache.gpu_contents import MAX_TOKENS
 from tests.vllm.cache.gpu_handoffs import (
     attach,
@@ -85,10 +94,10 @@ def test_instance_without_a_second_pool_pairs_only_at_its_own_tp_size(allocated)
     assert "same --tensor-parallel-size" in released.find_mismatch(two).hint
 
 
-def test_router_names_the_attention_backend_if_only_one_side_splits_its_blocks(allocated):
-    whole = allocated[Config(block=64)]
-    split = allocated[Config(block=64, kernel_block=16)]
-    assert "same --attention-backend" in find_router_mismatch(whole, split).hint
+@pytest.mark.parametrize("case", NEED_EQUAL_BLOCKS)
+def test_router_names_the_block_size_if_pages_cannot_be_cut_by_tokens(allocated, case):
+    prefill, decode = (allocated[config] for config in NEED_EQUAL_BLOCKS[case])
+    assert "--block-size" in str(find_router_mismatch(prefill, decode))
 
 
 def test_every_attention_backend_in_the_registry_has_a_kind_of_page(allocated):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 
 import pytest
 
@@ -11,7 +12,7 @@ from tests.support.daemons import eventually
 from tests.support.tiny_models import tiny_deepseek
 from tests.vllm.support.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
 from tests.vllm.support.fleet import expected_tokens, make_adapter, make_prompts
-from tests.vllm.support.installed import OTHER_PYTHON, PYTHON
+from tests.vllm.support.installed import IS_OFFICIAL, OTHER_PYTHON, PYTHON
 from tests.vllm.support.models import CACHING_MAMBA, MAMBA, gemma, llama, tiny_chunked, tiny_hybrid, tiny_moe
 from tests.vllm.support.servers import ready
 
@@ -65,6 +66,19 @@ async def test_recurrent_states_are_resharded(deployment, tmp_path, settings):
     flags = f"{MAMBA} --no-enable-prefix-caching --block-size=64"
     deployment.settings = settings
     await check_both_directions(deployment, model, *await deployment.start_pair(model, f"{flags} -tp 2", flags))
+
+
+@pytest.mark.healthy_fleet
+@pytest.mark.skipif(not IS_OFFICIAL, reason="needs the pages of GPU backends")
+async def test_hybrid_hands_off_between_the_block_sizes_that_vllm_derives(deployment, tmp_path):
+    """As in vLLM's recipe for Kimi K3, the prefill instance has more ranks than KV heads, and only it caches prefixes."""
+    model = tiny_hybrid(tmp_path, num_key_value_heads=1)
+    flags = f"{MAMBA} --attention-backend=CUSTOM --block-size=16"
+    prefill_flags = f"{flags} -tp 2 --max-num-batched-tokens=48"
+    pair = await deployment.start_pair(model, prefill_flags, f"{flags} --no-enable-prefix-caching")
+    metrics = [(await each.http.get("/metrics")).text for each in pair]
+    assert [re.search(r'\bblock_size="(\d+)"', text)[1] for text in metrics] == ["48", "80"]
+    await check_both_directions(deployment, model, *pair)
 
 
 async def test_adapter_that_is_loaded_on_first_use_is_handed_off(deployment, tmp_path, monkeypatch):

@@ -34,10 +34,10 @@ def tiny_moe(directory):
     return _save(directory, 0, Qwen3MoeForCausalLM, config)
 
 
-def tiny_hybrid(directory):
+def tiny_hybrid(directory, **overrides):
     """Write a Granite with two Mamba-2 layers around one attention layer."""
     config = GraniteMoeHybridConfig(
-        **{**_BASE, "hidden_size": 128},
+        **{**_BASE, "hidden_size": 128, **overrides},
         layer_types=["mamba", "attention", "mamba"],
         num_local_experts=0,
         shared_intermediate_size=96,

@@ -41,7 +41,7 @@ from kvferry.workers.vllm.compat.caches import (
 )
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, list_backends
+from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
 from kvferry.workers.vllm.packing.pieces import Layer, Model, Part, find_held_shards, split_state
 from kvferry.workers.vllm.topology import Sharding, Shards, Topology
 
@@ -58,6 +58,8 @@ _FLOAT_TYPES = {f"torch.{dtype.value}": dtype for dtype in DType if dtype is not
 # the sidecars' fixed cost per slot. They waste little, because all but the last slot of a batch are full.
 _MIN_SLOT_BYTES = 256 << 10
 _TOKENS_PER_SLOT = 16
+# The kernel blocks of vLLM's plain attention backends are multiples of this.
+_TOKENS_PER_UNIT = 16
 
 
 class _Stage(NamedTuple):
@@ -108,6 +110,7 @@ class RankCache:
         self._caches = caches
         self._topology = topology
         self._reshard = reshard
+        self._is_secondary = primary is not None
         self._groups = read_cache_groups(config)
         self._modules = engine.compilation_config.static_forward_context
         self.is_packed = reshard or topology.needs_packing(len(self._groups))
@@ -234,7 +237,10 @@ class RankCache:
         plain_shards = {}
         for layer in self.layers:
             read = partial(read_shards, self._engine, groups[layer.group], layer, modules[layer.name])
+            spec = groups[layer.group].specs[layer.name]
             shards[layer.name] = read()
+            if not groups[layer.group].blocks.is_ring and _has_token_rows(spec, layer, modules[layer.name]):
+                shards[layer.name] = _cut_by_tokens(shards[layer.name], layer)
             plain_shards[layer.name] = read(only_plain=True)
         return _Stage(
             self.layers,
@@ -272,7 +278,9 @@ class RankCache:
         blocks = {group.blocks.block_tokens for group in self._groups if group.is_dcp_sharded}
         if size == 1 or blocks <= {parallel.cp_kv_cache_interleave_size}:
             return ()
-        return (f"--decode-context-parallel-size {size} --cp-kv-cache-interleave-size {parallel.cp_kv_cache_interleave_size}",)
+        trait = f"--decode-context-parallel-size {size} --cp-kv-cache-interleave-size {parallel.cp_kv_cache_interleave_size}"
+        # Which tokens a unit holds then depends on the block size.
+        return (f"{trait} --block-size {max(blocks)}" if self._is_secondary else trait,)
 
     def _describe_model(self) -> Model:
         topology = self._topology
@@ -283,8 +291,8 @@ class RankCache:
         for name, number, layer in found:
             group = self._groups[layer.group]
             stage = self._stages[number]
-            num_units = layer.num_kernel_blocks
-            whole = Part(0, heads, layer.page_bytes // num_units // num_held)
+            units_per_head = self._shards[name].units_per_head
+            whole = Part(0, heads, layer.page_bytes // layer.num_kernel_blocks // num_held)
             layers.append(
                 Layer(
                     layer.group,
@@ -292,9 +300,10 @@ class RankCache:
                     layer.view.offset,
                     layer.view.strides[0],
                     layer.view.shape[0],
-                    num_units,
+                    layer.num_kernel_blocks * (units_per_head or 1),
                     group.is_dcp_sharded,
                     is_single_block=group.blocks.is_ring or name in stage.states,
+                    units_per_head=units_per_head,
                 )
             )
         stages = tuple(number for _, number, _ in found)
@@ -403,11 +412,13 @@ class LayerShards:
         encoding: What the bytes mean, in terms that are the same for all parallel sizes.
         is_known: False if the page's structure is unknown. Each rank's page then counts as one shard, and can be handed off only
             to an engine with the same tensor-parallel size.
+        units_per_head: If not 0, each head is cut by tokens into this many units, and ``parts`` has the size of one.
     """
 
     parts: tuple[Part, ...]
     encoding: str
     is_known: bool = True
+    units_per_head: int = 0
 
 
 def read_shards(
@@ -433,6 +444,31 @@ def read_shards(
         num_shards = num_heads * tp_size if num_heads > 1 else min(tp_size, _count_heads(engine, spec, module))
         return LayerShards((Part(0, num_shards, nbytes // num_heads),), layer.encoding)
     return LayerShards((Part(0, tp_size, nbytes),), layer.encoding, is_known=False)
+
+
+def _has_token_rows(spec: Any, layer: LayerCache, module: Any) -> bool:
+    """Return whether each head of a page has one self-contained row per token. CPU kernels, which have an ISA, reorder keys."""
+    if is_state(spec) or not has_plain_pages(module) or getattr(module, "isa", None):
+        return False
+    is_unquantized = spec.kv_quant_mode.name == "NONE" and spec.state_content_bytes is None
+    has_all_tokens = layer.view.shape[2] * layer.num_kernel_blocks == layer.block_tokens
+    is_plain = has_all_tokens and (is_unquantized or _is_plain_fp8(spec))
+    return is_plain and _has_contiguous_heads(spec, layer, module, only_plain=True)
+
+
+def _cut_by_tokens(shards: LayerShards, layer: LayerCache) -> LayerShards:
+    """Describe a layer's heads in units that do not depend on its kernel blocks, if those allow it.
+
+    vLLM derives a hybrid model's block size from the size of a rank's state, so it differs between tensor-parallel sizes.
+    """
+    _, num_heads, num_tokens, width = layer.view.shape
+    num_units, remainder = divmod(num_tokens, _TOKENS_PER_UNIT)
+    if remainder or (layer.is_replicated and num_heads > 1):
+        return shards
+    [part] = shards.parts
+    unit = replace(part, shard_bytes=part.shard_bytes // num_units)
+    encoding = shards.encoding.replace(str((num_tokens, width)), str((_TOKENS_PER_UNIT, width)))
+    return LayerShards((unit,), encoding, units_per_head=num_units)
 
 
 def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
@@ -522,7 +558,8 @@ def choose_resharded_format(
         head_copies=topology.tp_size,
     )
     content = hash_values(*(f"{name} {each} {shards[name].encoding}" for name, each in parts.items()))
-    rows = " and ".join(map(str, sorted({layer.view.shape[2] for layer in layers} - {1})))
+    unit_rows = {layer.view.shape[2] // (shards[layer.name].units_per_head or 1) for layer in layers}
+    rows = " and ".join(map(str, sorted(unit_rows - {1})))
     traits = [f"opaque pages ({content})", f"reshard with kernel blocks of {rows or 1} rows"]
     if not all(each.is_known for each in shards.values()):
         traits.append(f"--tensor-parallel-size {topology.tp_size}")

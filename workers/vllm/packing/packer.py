@@ -10,18 +10,19 @@ from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, chain
-from math import isqrt
+from math import gcd, isqrt
 from typing import NamedTuple
 
+import numpy as np
 from msgspec.structs import replace
 
 from kvferry.control import Piece
 from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, Request
-from kvferry.workers.device.pages import DevicePages
+from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import Credit
-from kvferry.workers.handoff.packing import Cells, Move, Packed, SizedPiece
+from kvferry.workers.handoff.packing import Cells, Move, Packed, Placement, SizedPiece
 from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load
@@ -122,17 +123,27 @@ class Packer:
             self._require_all_layers()
             sized = [self._measure(piece) for piece in pieces]
             rows = [find_rows(self._model, self._rank, piece, tables) for piece in pieces]
-            return Packed([*map(Move, map(self._view, sized), rows, self._cells.place(sized))])
+            return Packed([*map(self._build_move, pieces, rows, self._cells.place(sized))])
 
     def _measure(self, piece: Piece) -> SizedPiece:
         return SizedPiece(piece, self._locate(piece)[1])
 
-    def _view(self, sized: SizedPiece) -> DevicePages:
-        layer = self._model.layers[sized.piece.layer]
-        return self._memory.view(layer.offset + self._locate(sized.piece)[0], layer.stride, sized.unit_bytes, layer.num_rows)
+    def _build_move(self, piece: Piece, units: Indices, placement: Placement) -> Move:
+        layer = self._model.layers[piece.layer]
+        offset, unit_bytes = self._locate(piece)
+        offset += layer.offset
+        if layer.units_per_head <= 1:
+            return Move(self._memory.view(offset, layer.stride, unit_bytes, layer.num_rows), units, placement)
+        # A head's units are not evenly spaced, so the view has a row wherever one can start.
+        step = gcd(layer.stride, unit_bytes)
+        kernel_blocks, within = np.divmod(units, layer.units_per_head)
+        starts = kernel_blocks * layer.stride + within * unit_bytes
+        last_start = (layer.num_rows - 1) * layer.stride + (layer.units_per_head - 1) * unit_bytes
+        pages = self._memory.view(offset, step, unit_bytes, last_start // step + 1)
+        return Move(pages, starts // step, placement)
 
     def _locate(self, piece: Piece) -> tuple[int, int]:
-        """Return the byte offset and size of a requested slice of KV within one attention-kernel block."""
+        """Return the byte offset and size of the first unit of a requested slice of KV within one attention-kernel block."""
         layers = self._model.layers
         if piece.layer >= len(layers) or piece.part >= len(layers[piece.layer].parts):
             raise ValueError(f"this engine has no part {piece.part} of layer {piece.layer}")
@@ -144,7 +155,10 @@ class Packer:
         shards = range(piece.first_shard, piece.first_shard + piece.num_shards) or held
         if shards.start < held.start or shards.stop > held.stop:
             raise ValueError(f"this rank lacks shard {shards.start} of layer {piece.layer}")
-        return part.offset + (shards.start - held.start) * part.shard_bytes, len(shards) * part.shard_bytes
+        if layer.units_per_head and len(shards) > 1:
+            raise ValueError(f"a piece has several heads of layer {piece.layer}")
+        shard_stride = part.shard_bytes * (layer.units_per_head or 1)
+        return part.offset + (shards.start - held.start) * shard_stride, len(shards) * part.shard_bytes
 
     def _require_all_layers(self) -> None:
         if self._layout.layers < self._layout.total_layers:

@@ -5,7 +5,8 @@ such as KV heads, which go to the ranks in order.
 
 Decode context parallelism divides KV by tokens, and assigns whole blocks to its ranks round-robin. Positions are given in
 *units*: one layer's blocks, at the attention kernel's block size, numbered from the prompt's start across all ranks. A layer that
-keeps a circular buffer or a recurrent state has only unit 0.
+keeps a circular buffer or a recurrent state has only unit 0. Where kernel blocks may differ between the engines, a unit is
+instead a fixed number of tokens of one head.
 """
 
 from __future__ import annotations
@@ -75,8 +76,9 @@ class Layer:
     Attributes:
         offset: The byte offset of the layer's first attention-kernel block in the rank's KV cache.
         stride: Bytes between kernel blocks.
-        units_per_block: Kernel blocks per scheduler block.
+        units_per_block: Units per scheduler block.
         is_single_block: Whether a request hands off only one block, as with a circular buffer or a recurrent state.
+        units_per_head: The units into which each head of a kernel block is cut, or 0 if a unit is a whole kernel block.
     """
 
     group: int
@@ -87,6 +89,7 @@ class Layer:
     units_per_block: int = 1
     is_dcp_sharded: bool = False
     is_single_block: bool = False
+    units_per_head: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -162,7 +165,7 @@ def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
 
 
 def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable]) -> Indices:
-    """Return the indices of the attention-kernel blocks in this rank's cache that hold the slice of KV ``piece``.
+    """Return the indices of the units in this rank's cache that hold the slice of KV ``piece``.
 
     If the peer has a larger block size, the slice can extend beyond the prompt or its sliding window. Those positions map to the
     nearest block that exists. That is harmless, because attention masks them, so any finite values will do.
@@ -205,6 +208,9 @@ def _list_routes(model: Model, rank: int, source: Sharding) -> tuple[_Route, ...
                 holders = _choose_holders(source, source.stages[number], dcp_rank, part.num_shards, held, nearest)
                 if model.wire_heads > 1 or not holders:
                     routes.append(_Route(number, index, range(0), dcp_rank, tuple(each for _, each in holders)))
+                elif layer.units_per_head:
+                    for shards, each in holders:
+                        routes += [_Route(number, index, range(head, head + 1), dcp_rank, (each,)) for head in shards]
                 else:
                     routes += [_Route(number, index, shards, dcp_rank, (each,)) for shards, each in holders]
     return tuple(routes)
@@ -232,7 +238,7 @@ def _choose_holders(
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
     """Yield the ranges of a layer's blocks that this decode rank receives from one group of prefill ranks (``route``).
 
-    The ranges use the attention kernel's block size, which may be smaller than the scheduler's. ``dcp_size`` is the decode
+    The ranges count units, which may be smaller than the scheduler's blocks. ``dcp_size`` is the decode
     context parallel (DCP) size of this engine, and ``theirs`` is that of the prefill engine.
     """
     first = table.end - len(table.blocks)
