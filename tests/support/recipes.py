@@ -4,10 +4,12 @@ The facts come from these projects:
 
 - InferenceX: every vLLM and SGLang recipe in benchmarks/multi_node/srt-slurm-recipes of SemiAnalysisAI/InferenceX at 843c6254f.
   Each variant in a file counts as one recipe.
-- vLLM: the models with their own ``pd_cluster`` settings in vllm-project/recipes at 8959cf6, except Inkling.
+- vLLM: the models with their own ``pd_cluster`` settings in vllm-project/recipes at 8959cf6. Of those that use the
+  default settings, one each with full attention, windows, MLA and an indexer.
 - SGLang: the Mooncake, NIXL and staging examples of its guide to PD disaggregation.
-- llm-d: the guides pd-disaggregation and wide-ep-lws.
-- Dynamo: one recipe each for Llama 3 70B, Qwen3 32B and DeepSeek R1.
+- llm-d: the guide wide-ep-lws, and pd-disaggregation with NIXL, with Mooncake, on AMD and with SGLang.
+- Dynamo: one recipe each for Llama 3 70B, Qwen3 32B, gpt-oss, A.X-K2, DeepSeek V4.1, Qwen3.5, GLM-5.3-Flash, Kimi K3 and
+  Nemotron 3 Ultra on vLLM, and for DeepSeek R1, GLM-5, Qwen3.8, Kimi K3 and Nemotron 3 Super on SGLang.
 
 The settings of a side are:
 
@@ -32,6 +34,10 @@ KINDS = {
     "index-keys": "MiniMax M3",
     "gdn": "Qwen3.5",
     "kda": "Kimi K3",
+    "mamba": "Nemotron-H",
+    "replayed": "DeepSeek V4.1",
+    "gdn-ring": "GLM-5-Next",
+    "convolution": "Inkling",
 }
 
 
@@ -41,6 +47,7 @@ class Recipe(NamedTuple):
     name: str
     source: str
     num_published: int
+    engine: str
     kind: str
     prefill: dict
     decode: dict
@@ -58,6 +65,8 @@ def find_required_change(recipe):
         return "--attention-config.indexer_kv_dtype"
     if "layer-split" in recipe.prefill:
         return "--enable-dsa-cache-layer-split"
+    if recipe.engine == "sglang" and "dcp" in recipe.decode:
+        return "--dcp-size"
     if recipe.kind == "compressed" and recipe.prefill.get("draft") != recipe.decode.get("draft"):
         return "--speculative-algorithm"
     return None
@@ -68,7 +77,7 @@ def _parse_row(row):
     shared = _parse_settings(row["both"])
     prefill = shared | _parse_settings(row["prefill"])
     decode = shared | _parse_settings(row["decode"])
-    return Recipe(name, row["source"], int(row["count"]), row["kind"], prefill, decode)
+    return Recipe(name, row["source"], int(row["count"]), row["engine"], row["kind"], prefill, decode)
 
 
 def _parse_settings(text):

@@ -22,7 +22,7 @@ def test_every_sglang_state_type_is_handed_off_without_changing_other_memory(tmp
     assert process.returncode == 0, process.stderr[-5000:]
     results = json.loads(process.stdout.splitlines()[-1])
     assert not results["errors"], "\n".join(f"{name}: {error}" for name, error in results["errors"].items())
-    for option in "--enable-kv-cache-sharding", "--enable-dsa-cache-layer-split", "--cp-kv-layout", "decode context":
+    for option in "--enable-kv-cache-sharding", "--enable-dsa-cache-layer-split", "--cp-kv-layout", "--dcp-size":
         assert option in results["refused"]
     assert {name for name, is_direct in results["direct"].items() if not is_direct} == RESHARDED_SECTIONS
     assert results["known"] == results["defined"]

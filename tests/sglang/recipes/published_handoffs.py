@@ -15,6 +15,8 @@ from tests.sglang.cache import state_pools as pools
 from tests.sglang.cache.state_handoffs import Rank, hand_off
 from tests.support.recipes import list_recipes
 
+MAX_RANKS = 8  # The small recurrent states have this many heads.
+
 
 def build_pools(kind, tp_size, dtype, page_size):
     """Return the pools of a model and of its MTP layer."""
@@ -22,6 +24,10 @@ def build_pools(kind, tp_size, dtype, page_size):
     match kind:
         case "full":
             return [pools.make_mha(tp_size, **paged) for _ in range(2)]
+        case "window":
+            return pools.make_window(tp_size, **paged), None
+        case "mamba":
+            return pools.make_linear(tp_size, pools.make_gdn_shape(tp_size, None), **paged), None
         case "mla":
             options = {"kv_lora_rank": 32, "qk_rope_head_dim": 8, "device": "cpu", "enable_memory_saver": False, **paged}
             return [MLATokenToKVPool(layer_num=count, **options) for count in (3, 1)]
@@ -60,7 +66,7 @@ def main():
     outcomes = {}
     for recipe in list_recipes("sglang"):
         sides = recipe.prefill, recipe.decode
-        tp_sizes = tuple(each["tp"] for each in sides)
+        tp_sizes = tuple(min(each["tp"], MAX_RANKS) for each in sides)
         have_drafts = tuple("draft" in each for each in sides)
         try:
             outcomes[recipe.name] = run(recipe.kind, tp_sizes, have_drafts, "fp8" in recipe.decode, recipe.decode.get("block", 1))

@@ -13,8 +13,8 @@ from tests.sglang.support.servers import CPU_ENVIRONMENT, PRELOADED, Servers
 from tests.support.recipes import list_recipes
 from tests.support.tiny_models import tiny_qwen3
 
-# A server with --enable-dsa-cache-layer-split refuses to start, and names that flag. cache/test_states.py checks that.
-RECIPES = [each for each in list_recipes("sglang") if "layer-split" not in each.prefill]
+# A server with --enable-dsa-cache-layer-split or --dcp-size refuses to start. cache/test_states.py checks that.
+RECIPES = [each for each in list_recipes("sglang") if "layer-split" not in each.prefill and "dcp" not in each.decode]
 MODELS = {"full": tiny_qwen3, "mla": tiny_mla}
 ON_CPUS = [each for each in RECIPES if each.kind in MODELS and not {"fp8", "draft"} & each.decode.keys()]
 

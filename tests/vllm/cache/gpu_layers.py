@@ -118,6 +118,10 @@ def make_layers(config):
             latent(512, "sliding", {"sliding_window": 40}, "DEEPSEEK_SPARSE_SWA", block_size=16, alignment=512),
         ] * 2
 
+    def convolution():
+        fields = common | {"block_size": 8, "num_kv_heads": TOTAL_HEADS // config.tp, "head_size": 128, "head_size_v": 0}
+        return Layer(declare("sliding", fields, sliding_window=4), TOTAL_HEADS, "INKLING_SCONV_SWA")
+
     unquantized = {"kv_quant_mode": specs.KVQuantMode.NONE}
     full = heads()
     sliding = heads("sliding", sliding_window=40)
@@ -150,6 +154,7 @@ def make_layers(config):
             * 2
         ),
         "glm5": lambda: [state("gdn", mla), mla, indexer, ring("KPOOL_TAIL", num_kv_heads=2, dcp_sharded=False)],
+        "inkling": lambda: [sliding, convolution(), full],
         "m3": minimax_m3,
         "v4": deepseek_v4,
     }[config.model]()

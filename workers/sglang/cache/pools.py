@@ -86,7 +86,7 @@ def check_options(queue: Any) -> None:
     disagg = get_disagg()
     scheduler = queue.scheduler
     features = {
-        "decode context parallelism": parallel.attn_dcp_size > 1,
+        "--dcp-size": parallel.attn_dcp_size > 1,
         # Hand-offs assume that certain ranks, such as context-parallel ones, hold identical KV and states, and read from only one
         # of them. The next four options break that assumption, so they are refused.
         "--cp-kv-layout": parallel.cp_kv_layout is not None,
