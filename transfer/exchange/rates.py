@@ -30,7 +30,9 @@ _PAUSE_SECONDS = 4.0
 # A probe that raises the capacity by this factor is followed by another.
 _MIN_GROWTH = 1.15
 # A full link hides whether a slow peer has recovered, so each transfer raises that peer's limit by this factor.
-_RECOVERY = 1.01
+_RECOVERY = 1.02
+# A stall of this host makes all peers look slow. So that it does not outlast its burst, a rest raises all limits by this factor.
+_RECOVERY_AT_REST = 4.0
 _MAX_PEERS = 1024
 
 _Samples: TypeAlias = deque[tuple[float, float, int]]
@@ -81,6 +83,9 @@ class Rates:
         if len(self._peers) > _MAX_PEERS:
             del self._peers[next(iter(self._peers))]
         last_end = self._samples[0][1] if self._samples else start
+        if start - last_end > _PROBE_SECONDS:
+            for each in self._peers.values():
+                each.limit *= _RECOVERY_AT_REST
         self._samples.appendleft((start, end, num_bytes))
         known.samples.appendleft((start, end, num_bytes))
         proven_rate = _measure_recent(known.samples, -math.inf)
