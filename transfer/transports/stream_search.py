@@ -54,11 +54,22 @@ class RateSampler:
     def __init__(self) -> None:
         self.started_at = 0.0
         self._start_bytes = 0
+        self._last_bytes = 0
+        self._last_at = 0.0
         self._num_streams = 0
         self._is_warm = False
 
+    def skip(self, acked_bytes: int, now: float) -> None:
+        """Leave out what has happened since the last call."""
+        self._start_bytes += acked_bytes - self._last_bytes
+        self.started_at += now - self._last_at
+        self._last_bytes = acked_bytes
+        self._last_at = now
+
     def update(self, num_streams: int, acked_bytes: int, now: float, round_trip: float) -> Sample | None:
         """Return a sample if one is complete."""
+        self._last_bytes = acked_bytes
+        self._last_at = now
         sample = None
         if num_streams != self._num_streams or not num_streams:
             self._num_streams = num_streams

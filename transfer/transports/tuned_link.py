@@ -65,6 +65,7 @@ class TunedLink(ReconnectingLink):
         self._tuning_lock = threading.Lock()
         self._sampler = RateSampler()
         self._search: StreamSearch | None = None
+        self._was_busy = False  # At any time since the last measurement.
         self._max_streams = 0
         self._num_wanted = 0
         self._num_failed_dials = 0
@@ -83,17 +84,21 @@ class TunedLink(ReconnectingLink):
 
     @property
     def max_poll_interval(self) -> float:
-        until_tick = max(0.0, self._tick_at - self._clock.now()) if self._is_busy() else math.inf
+        if self._search is None or not self._is_busy():
+            return super().max_poll_interval
+        until_tick = max(0.0, self._tick_at - self._clock.now())
         return min(super().max_poll_interval, until_tick)
 
     def lacks_one(self) -> bool:
         return super().lacks_one() or (self.left() < self._num_wanted and self._clock.now() >= self._dial_at)
 
     def submit(self, *batches: Batch) -> int:
-        was_busy = self._is_busy()
+        if self._search is None or self._is_busy():
+            return super().submit(*batches)
         num_accepted = super().submit(*batches)
-        if not was_busy and self._is_busy():
-            self.wake()
+        if self._is_busy():
+            self._was_busy = True
+            self.wake()  # The poller must now tick.
         return num_accepted
 
     def poll(self, seconds: float) -> list[Completion]:
@@ -108,7 +113,7 @@ class TunedLink(ReconnectingLink):
             BUDGET.release(self)
 
     def _is_busy(self) -> bool:
-        return self._search is not None and self._controls.outstanding_bytes >= _BUSY_BYTES
+        return self._controls.outstanding_bytes >= _BUSY_BYTES
 
     def _tune(self, search: StreamSearch) -> None:
         now = self._clock.now()
@@ -136,6 +141,10 @@ class TunedLink(ReconnectingLink):
 
     def _measure(self, now: float) -> Sample | None:
         acked_bytes, busy_seconds, self._round_trip = self._controls.measure()
+        was_busy = self._was_busy
+        self._was_busy = self._is_busy()
+        if not was_busy:  # Small writes show the latency, and larger ones would then look like a gain from more streams.
+            self._sampler.skip(acked_bytes, busy_seconds)
         num_used = 0 if self.lacks_one() else min(self.left(), self._num_wanted)
         sample = self._sampler.update(num_used, acked_bytes, busy_seconds, self._round_trip)
         # A link whose samples take long is measured less often, so that many links that share a NIC cost little.

@@ -114,6 +114,15 @@ def test_sender_fills_the_link_soon_after_the_others_finish(num_needed, seconds_
     assert run(senders[:1], network, 2, random)[0] > 0.95
 
 
+def test_skipped_traffic_is_no_part_of_a_sample():
+    sampler = RateSampler()
+    sampler.update(2, 0, 0.0, 0.0)
+    sampler.update(2, 10**9, 1.0, 0.0)
+    sampler.skip(2 * 10**9, 100.0)
+    assert sampler.update(2, 2 * 10**9, 100.0, 0.0) is None
+    assert sampler.update(2, 3 * 10**9, 101.0, 0.0).rate == 1e9
+
+
 def test_budget_bounds_the_extra_streams_of_all_links(monkeypatch):
     monkeypatch.setattr(stream_budget.open_files, "count_usable", lambda: 400)
     budget = stream_budget.StreamBudget()
