@@ -9,7 +9,7 @@ first block of each prefix or value there.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
@@ -228,11 +228,12 @@ class Gate:
             return False
         return self._is_stale(store, key, self.read_version(key), namespace)
 
-    def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> dict[BlockKey, BlockId]:
-        """Return the block of each of ``heads`` that is in memory and not dead."""
+    def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> Iterator[tuple[BlockKey, BlockId]]:
+        """Yield each of ``heads`` that is in memory and not dead, with its block. The pool must not change meanwhile."""
         store = self._node.last_generation.store
-        found = self._read_versions(store, heads)
-        return {head: block for head, block, version in found if not self._is_stale(store, head, version, namespace)}
+        for head, block, version in self._read_versions(store, heads):
+            if not self._is_stale(store, head, version, namespace):
+                yield head, block
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
         """Evict a KV prefix or a client's byte string from memory if it is stale: overwritten, deleted or erased.

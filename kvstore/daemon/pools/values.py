@@ -37,7 +37,7 @@ def find_values(node: CachePool, heads: Sequence[BlockKey], namespace: Namespace
     sizes = {}
     chains = {}
     all_keys: list[BlockKey] = []
-    for head, block in node.gate.find_live(heads, namespace).items():
+    for head, block in node.gate.find_live(heads, namespace):
         nbytes, keys = read_keys(memory, head, block, block_bytes, store.layout.blocks)
         if all_keys and len(all_keys) + len(keys) > max_blocks:
             break

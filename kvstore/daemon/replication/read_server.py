@@ -75,8 +75,10 @@ class ReadServer:
         if self._num_in_flight >= _MAX_READS:
             raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
         gate = self._node.gate
-        if request.heads and sum(map(gate.may_lend, gate.find_live(request.heads, request.namespace))) < len(request.heads):
-            return BlocksRead(0, None)
+        if request.heads:
+            lendable = {head for head, _ in gate.find_live(request.heads, request.namespace) if gate.may_lend(head)}
+            if len(lendable) < len(request.heads):
+                return BlocksRead(0, None)
         disk = None if request.heads else self._disk
         owner = OwnerId(f"{request.ticket.grant.request}/source")
         pushes = self._node.pushes
