@@ -35,7 +35,7 @@ from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.backends.proxy.adapters.routes import AdapterRoutes
 from kvferry.router.backends.proxy.miss_sharing import PromptExchange
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 
 __all__ = ["Router"]

@@ -29,14 +29,14 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control.search import find_replicas
 from kvferry.router.admin.transports import create_grpc_handlers
-from kvferry.router.allocator import keep_spare_memory
 from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
-from kvferry.router.collector import collect_garbage
 from kvferry.router.fleet.lag import RunningClock
-from kvferry.router.huge_pages import collapse_heap
+from kvferry.router.process.allocator import keep_spare_memory
+from kvferry.router.process.collector import collect_garbage
+from kvferry.router.process.huge_pages import collapse_heap
 from kvferry.types import NodeAddress
 
 __all__ = ["DirectoryService", "Router", "run"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvferry.common.protocol.steps import StepMeter, StepTotals
-from kvferry.router.scheduling.estimates.batch import BatchReport
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.sim.model.engine import Engine
 
 

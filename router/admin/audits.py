@@ -20,8 +20,8 @@ from kvferry.router.audit.auditor import Audit, Auditor, Served, estimate_handof
 from kvferry.router.audit.engines import CALL_SECONDS, Target, build_body
 from kvferry.router.audit.prompts import NoTokenIdsError, Rehearsal, build_pair, create_request, name_ranks
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import parse
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.payloads.bodies import parse
 
 __all__ = ["audit_prompt"]
 

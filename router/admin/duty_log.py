@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.api.labels import UNKNOWN_MODEL
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.duties.pools import DutyChange
 from kvferry.router.shared.state import DAY

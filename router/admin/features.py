@@ -24,7 +24,7 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.node_metrics import NodeMetrics
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.features import PROBE_HEADERS, Observation, list_features_off
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.records import Record

@@ -21,7 +21,7 @@ from kvferry.router.admin.control.search import find_prefix
 from kvferry.router.admin.events import EventLog
 from kvferry.router.audit.auditor import Audit, Auditor, Finding
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.stored import LocateBlocks, LocatedBlocks
 
 __all__ = ["Findings"]

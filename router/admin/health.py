@@ -10,7 +10,7 @@ from msgspec import Struct
 from kvferry.common.redact import redact
 from kvferry.node import RDMA_REQUIRED, NodeInfo, describe_core_error
 from kvferry.router.admin.events import EventLog
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.refusals import describe_refusal

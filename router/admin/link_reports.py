@@ -9,7 +9,7 @@ from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
 from kvferry.router.admin.events import EventLog
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.sharing import IncidentSharing

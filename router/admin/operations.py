@@ -9,7 +9,7 @@ from msgspec import Struct
 from kvferry.errors import NotFoundError, Reason
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.shared.state import DAY
 
 _MAX_OPERATIONS = 1000

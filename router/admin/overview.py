@@ -16,7 +16,7 @@ from kvferry.router.admin.direct_savings import suggest_direct_path
 from kvferry.router.admin.health import Health, describe_rejected_key, describe_state, get_severity, list_node_warnings
 from kvferry.router.admin.views import explain_readiness, is_whole
 from kvferry.router.admission.pressure import Work
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.coverage import assess_models
 from kvferry.router.fleet.registry import Registry
 from kvferry.types import is_probe

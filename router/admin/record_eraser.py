@@ -12,7 +12,7 @@ from kvferry.common.values import format_count
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, ProtocolError
 from kvferry.proto.codec import api, rpc
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.shared.erased import KEPT_SECONDS
 from kvferry.router.shared.stores import clear_streams
 

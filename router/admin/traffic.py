@@ -20,7 +20,7 @@ from kvferry.router.admin.series import ErrorCause, TimeSeries
 from kvferry.router.admission.pressure import Pressure, measure_pressure
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account, find_base_model
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.shared.state import HOUR
 
 _QUEUE_REPORT_SECONDS = 5.0

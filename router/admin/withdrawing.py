@@ -22,7 +22,7 @@ from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper, get_base_models
 from kvferry.router.backends.proxy.withdrawal.nans import NanWatcher
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 
 log = logging.getLogger(__name__)
 

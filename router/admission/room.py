@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 
+from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.occupancy import count_adapters, measure_occupancy
 
 # Each rank always gets this many prefills, so that a wrong prediction cannot leave it idle.

@@ -5,7 +5,7 @@ namespace in which a request runs. To *fold* a large response is to replace its 
 
 - Connections: ``connections``, ``tls`` and ``delivery``.
 - Access: ``auth``, ``keys``, ``tenants`` and ``cors``.
-- Formats: ``errors``, ``headers`` and ``sse``.
+- Formats: ``errors`` and ``headers``.
 - Metrics and the access log: ``accounting``, ``labels`` and ``failures``.
-- Large bodies: ``bulk``, ``folds`` and ``spliced``.
+- Large bodies: ``bulk`` and ``folds``.
 """

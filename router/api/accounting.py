@@ -20,7 +20,7 @@ from kvferry.router.api.failures import Failure, describe_failure
 from kvferry.router.api.keys import AccessError, Principal
 from kvferry.router.api.labels import Account, Accounts, find_base_model
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage, split_ttft
 

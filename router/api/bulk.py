@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.payload import Payload
 
-from kvferry.router.api.spliced import Outgoing, Spliced
+from kvferry.router.payloads.spliced import Outgoing, Spliced
 
 __all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload", "write_in_slices"]
 

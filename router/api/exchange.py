@@ -31,7 +31,6 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.router.admission.permit import OVERHEAD_BYTES
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
@@ -44,10 +43,11 @@ from kvferry.router.api.floods import Floods, Refusal, identify
 from kvferry.router.api.folds import Folds
 from kvferry.router.api.labels import Account
 from kvferry.router.api.request_ids import read_request_id
-from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import Countdowns
+from kvferry.router.payloads.sse import DONE
+from kvferry.router.request.permit import OVERHEAD_BYTES
 from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage
 

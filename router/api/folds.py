@@ -7,7 +7,7 @@ from itertools import count
 
 from kvferry.router import native
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
-from kvferry.router.api.spliced import Outgoing, Piece, Spliced
+from kvferry.router.payloads.spliced import Outgoing, Piece, Spliced
 
 __all__ = ["Folds"]
 

@@ -16,9 +16,9 @@ from kvferry.common.protocol.copies import compare_copy
 from kvferry.common.protocol.sketches import Outcome, Part, Verdict, WrongPage, combine_verdicts
 from kvferry.errors import ConfigError, NotFoundError
 from kvferry.router.audit.engines import Target
-from kvferry.router.audit.marks import Mark
 from kvferry.router.audit.recompute import Recomputer
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.fleet.instances import Pair

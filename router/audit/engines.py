@@ -10,13 +10,13 @@ from typing import Any
 
 from kvferry.common.protocol.audits import PARAM, Action, Order, Sketch, join_replies
 from kvferry.errors import DeadlineExceededError, KvferryError, ProtocolError, Where
-from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.sglang.bodies import add_order
 from kvferry.router.backends.sglang.named_ranks import RANK
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import parse, write
 
 __all__ = ["CALL_SECONDS", "Target", "build_body"]
 

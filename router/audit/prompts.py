@@ -16,8 +16,8 @@ from kvferry.common.protocol.audits import Action
 from kvferry.errors import NoWorkersError, ProtocolError
 from kvferry.router.audit.auditor import Auditor, Served
 from kvferry.router.audit.engines import CALL_SECONDS, Target
-from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.request import Call, ProxyRequest
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.request import SglangRequest

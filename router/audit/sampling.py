@@ -16,7 +16,7 @@ from kvferry.config.common import is_unset
 from kvferry.errors import KvferryError
 from kvferry.router.audit.auditor import Audit, Auditor
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 
 __all__ = ["OVERHEAD_TOKENS", "Budget", "ContinuousAudit"]
 
@@ -54,7 +54,7 @@ class Budget:
 
 
 class ContinuousAudit:
-    """A :class:`~kvferry.router.audit.marks.Sampler`. Keep :meth:`run` running. ``act`` gets each audit that has a finding."""
+    """A :class:`~.marks.Sampler`. Keep :meth:`run` running. ``act`` gets each audit that has a finding."""
 
     def __init__(
         self, rate: float, cluster: Cluster, auditor: Auditor, act: Callable[[Audit, ProxyRequest[Any]], Awaitable[None]]

@@ -1,4 +1,4 @@
-"""Adapters between the request state machine and the protocol of each engine. Read ``base``, their interface, first.
+"""Adapters between the request state machine and the protocol of each engine. Read their interface, ``request.backend``, first.
 
 A *backend* finds the instances of one kind of engine, and turns the steps of an attempt into calls to them. ``vllm`` and
 ``sglang`` build on the reverse proxy in ``proxy``. ``reference`` drives ``kvferry worker`` over gRPC. ``combined`` chooses the

@@ -17,7 +17,6 @@ from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
 from kvferry.router.api.errors import error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
-from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.refused_routes import index_by_path
@@ -30,10 +29,11 @@ from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
 from kvferry.router.backends.vllm import refused_routes as vllm_routes
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
+from kvferry.router.payloads import bodies
 
 __all__ = ["CombinedBackend"]
 

@@ -11,9 +11,9 @@ from itertools import product
 from kvferry.common.protocol.features import FeatureOff
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
+from kvferry.router.estimates.batch import Batch
+from kvferry.router.estimates.engines import Backlog
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
-from kvferry.router.scheduling.estimates.batch import Batch
-from kvferry.router.scheduling.estimates.engines import Backlog
 from kvferry.types import Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]

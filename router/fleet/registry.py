@@ -18,9 +18,9 @@ from kvferry.router.fleet.blame import HungError, Ledger
 from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.name_clashes import NameClashes
 from kvferry.router.fleet.pairs import PairTable
+from kvferry.router.fleet.probes import take_probes
 from kvferry.router.fleet.records import Incompatible, KnownModel, PairState, PairStatus, Record
 from kvferry.router.fleet.stalled_links import StalledLinks
-from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeAddress, NodeId, Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]

@@ -9,8 +9,8 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvferry.router import native
-from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, write
-from kvferry.router.backends.proxy.raw import Raw
+from kvferry.router.payloads.bodies import MESSAGE_FIELDS, write
+from kvferry.router.payloads.raw import Raw
 
 if TYPE_CHECKING:
     Prompt: TypeAlias = native.Prompt

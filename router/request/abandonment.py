@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.request.visits import Fate, Visit
 from kvferry.router.shared.crash_records import DOUBT_SECONDS, SHARING_SECONDS
 

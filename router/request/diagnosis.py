@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvferry.errors import KvferryError
-from kvferry.router.backends.base import Attempt
 from kvferry.router.fleet.blame import LagError, Scope, find_scope, may_be_lag
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.request.backend import Attempt
 from kvferry.router.request.steps import Part
 
 

@@ -10,9 +10,9 @@ from typing import assert_never
 import msgspec
 
 from kvferry.errors import KvferryError, Reason
-from kvferry.router.backends.base import Request
 from kvferry.router.fleet.records import Record
 from kvferry.router.request import moving, outcomes, recalling, steps
+from kvferry.router.request.backend import Request
 from kvferry.router.request.failover import explain_failure
 from kvferry.router.request.lifecycle import State
 from kvferry.router.request.placement import start_attempt

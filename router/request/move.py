@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError
-from kvferry.router.backends.base import Attempt
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.request.backend import Attempt
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.timeline import Span
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvferry.errors import NoWorkersError
-from kvferry.router.backends.base import Ending, Request
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
+from kvferry.router.request.backend import Ending, Request
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.move import Move
 from kvferry.router.request.record import RunRecord

@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable
 
 from kvferry.common.protocol.trails import Offer
-from kvferry.router.backends.base import Attempt
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.request.backend import Attempt
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.move import Move
 from kvferry.router.scheduling.policy import Demand

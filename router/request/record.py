@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from kvferry.router.admission.permit import Permit
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request.lifecycle import Attempts, Rules
 from kvferry.router.request.move import Move
 from kvferry.router.request.outputs import OutputProgress, OutputQueue
+from kvferry.router.request.permit import Permit
 from kvferry.router.request.position import Position
 from kvferry.router.request.request_failures import RequestFailures
 from kvferry.router.request.stats import RequestStats

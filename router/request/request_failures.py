@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kvferry.errors import CancelledByCallerError, FingerprintMismatchError, InvalidRequestError, KvferryError, Reason, Stage
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, UnexplainedError, find_scope
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG, Instance, Pair
 from kvferry.router.request.crashes import FatalRequestError
 from kvferry.router.request.failover import cannot_continue, explain_failure, has_other_weights

@@ -9,10 +9,10 @@ from typing import Any, Generic, TypeVar
 
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError
-from kvferry.router.backends.base import Request
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import moving, steps
+from kvferry.router.request.backend import Request
 from kvferry.router.request.driver import Driver
 from kvferry.router.request.lifecycle import Rules, State
 from kvferry.router.request.move import Move

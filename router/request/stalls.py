@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvferry.errors import KvferryError, Reason
-from kvferry.router.backends.base import Request
 from kvferry.router.fleet.blame import StoppingError
 from kvferry.router.request import moving, outcomes, steps
+from kvferry.router.request.backend import Request
 from kvferry.router.request.move import Move
 from kvferry.router.request.record import RunRecord
 from kvferry.router.request.request_failures import locate_error

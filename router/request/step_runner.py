@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from kvferry.common import tracing
 from kvferry.errors import KvferryError
-from kvferry.router.backends.base import Ending
 from kvferry.router.fleet.blame import RouterError
 from kvferry.router.request import steps
+from kvferry.router.request.backend import Ending
 from kvferry.router.request.diagnosis import diagnose_step
 from kvferry.router.request.record import RunRecord
 from kvferry.router.request.request_failures import locate_error

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from kvferry.router.backends.base import Ending
+from kvferry.router.request.backend import Ending
 from kvferry.router.request.steps import Part, RequestEvent
 
 __all__ = ["Step", "StepTasks"]

@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from kvferry.errors import KvferryError, Stage, Where
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
-from kvferry.router.fleet.trials import MAX_WAIT_SECONDS
 from kvferry.router.request.abandonment import hold_retry, watch_instance
 from kvferry.router.request.crashes import FatalRequestError, Point, Work, has_repeat, is_critical
 from kvferry.router.request.lifecycle import Attempts
 from kvferry.router.request.position import Position
 from kvferry.router.request.steps import Part
+from kvferry.router.request.trials import MAX_WAIT_SECONDS
 from kvferry.router.request.visits import Engine, Fate, Visit
 from kvferry.router.scheduling.candidates import has_alternative
 from kvferry.router.scheduling.demand import Demand, Failures

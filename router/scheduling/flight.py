@@ -6,14 +6,14 @@ import math
 from collections.abc import Callable, Sequence
 from enum import Enum
 
+from kvferry.router.estimates.engines import step_features
+from kvferry.router.estimates.lengths import Responses
+from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT
+from kvferry.router.estimates.stalls import Stream
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.estimates.engines import step_features
-from kvferry.router.scheduling.estimates.lengths import Responses
-from kvferry.router.scheduling.estimates.network import Transfer
-from kvferry.router.scheduling.estimates.slowdown import RESPONSE_WEIGHT
-from kvferry.router.scheduling.estimates.stalls import Stream
 from kvferry.router.scheduling.forecast import Forecast, Prediction, PrefillPlan
+from kvferry.router.scheduling.network import Transfer
 from kvferry.router.scheduling.occupancy import measure_occupancy
 
 __all__ = ["Flight", "Progress"]

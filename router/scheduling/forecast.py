@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvferry.router.estimates.engines import Profile
+from kvferry.router.estimates.stalls import predict_end
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand
-from kvferry.router.scheduling.estimates.engines import Profile
-from kvferry.router.scheduling.estimates.network import Network
-from kvferry.router.scheduling.estimates.stalls import predict_end
+from kvferry.router.scheduling.network import Network
 from kvferry.router.scheduling.occupancy import count_adapters, has_adapter, measure_occupancy
 from kvferry.router.scheduling.terms import Terms
 

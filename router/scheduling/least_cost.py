@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter, mul, sub
 from typing import NamedTuple
 
+from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.bounds import list_needlessly_full, may_bypass_flood, risks_objective
 from kvferry.router.scheduling.cost import Pricing
-from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
 from kvferry.router.scheduling.shortlists import Shortlists

@@ -7,6 +7,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from operator import itemgetter
 
+from kvferry.router.estimates.batch import BatchReport
+from kvferry.router.estimates.engines import Profile
+from kvferry.router.estimates.fits import FADE_SECONDS
+from kvferry.router.estimates.steps import learn_steps
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
@@ -14,14 +18,10 @@ from kvferry.router.scheduling.candidates import find_usable, prefer_free_slots
 from kvferry.router.scheduling.copies import RecentCopies
 from kvferry.router.scheduling.cost import PrefillLoad, Pricing
 from kvferry.router.scheduling.duties.pools import Pools
-from kvferry.router.scheduling.estimates.batch import BatchReport
-from kvferry.router.scheduling.estimates.engines import Profile
-from kvferry.router.scheduling.estimates.fits import FADE_SECONDS
-from kvferry.router.scheduling.estimates.network import Network
-from kvferry.router.scheduling.estimates.steps import learn_steps
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.least_load import LeastLoad
+from kvferry.router.scheduling.network import Network
 from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.policy import (
     MIN_HIT_RATIO,

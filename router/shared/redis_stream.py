@@ -9,9 +9,8 @@ from collections.abc import Sequence
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
+from kvferry.router.shared.streams import FLIGHTS_KEY, PROMPTS_KEY
 
-_KEY = "{kvferry}:routers:flights"
-PROMPTS_KEY = "{kvferry}:routers:prompts"
 _MAX_ENTRIES = 10_000
 _MAX_AGE_SECONDS = 600
 _POLL_SECONDS = 0.05
@@ -34,13 +33,13 @@ _READ_RANGE = "return redis.call('XRANGE', KEYS[1], ARGV[1], '+', 'COUNT', ARGV[
 
 async def delete_all(link: RedisLink) -> None:
     """Delete both streams. Running routers have read them, so only one that starts soon afterwards knows less."""
-    await link.run([Script("return redis.call('DEL', KEYS[1], KEYS[2])", (_KEY, PROMPTS_KEY), ())])
+    await link.run([Script("return redis.call('DEL', KEYS[1], KEYS[2])", (FLIGHTS_KEY, PROMPTS_KEY), ())])
 
 
 class RedisStream:
-    """A :class:`~kvferry.router.shared.flights.Stream` on the directory's connection. While XREAD fails, it polls."""
+    """A :class:`~kvferry.router.shared.streams.Stream` on the directory's connection. While XREAD fails, it polls."""
 
-    def __init__(self, link: RedisLink, key: str = _KEY) -> None:
+    def __init__(self, link: RedisLink, key: str = FLIGHTS_KEY) -> None:
         self.max_entries = _MAX_ENTRIES
         self._key = key
         self._link = link

@@ -16,10 +16,10 @@ import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.common.metrics import Metrics
-from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.miss_tracking import MissLedger, MissTracker
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.misses.prompts import split
+from kvferry.router.payloads import bodies
 from kvferry.router.request.outputs import OutputProgress
 from kvferry.router.request.position import Position
 from kvferry.router.request.stats import RequestStats

@@ -14,7 +14,7 @@ from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import FakeVllm, VllmCluster, listening
 
 _SECONDS = {
-    "fleet.cluster._POLL": 0.01,
+    "cluster._POLL": 0.01,
     "fleet.pairs._HEALTH_CHECK": 0.03,
     "scheduling.duties.pools._UPDATE": 0.01,
     "backends.vllm.keeping._MIN_RETRY": 0.05,

@@ -11,7 +11,7 @@ import pytest
 from kvferry.cli import main
 from kvferry.common import supervisor
 from kvferry.kvstore.redis_directory import RedisDirectory
-from kvferry.router.shared import peers
+from kvferry.router.admission import peers
 from kvferry.workers.features import journal
 from kvferry.workers.features import loops as engine_loops
 from tests.fakes import vllm

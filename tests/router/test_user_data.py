@@ -5,9 +5,9 @@ import json
 import pytest
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import read, splice
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.media_ids import scope_media_ids
+from kvferry.router.payloads.bodies import read, splice
 
 IMAGE = {"type": "image_url", "image_url": {"url": "data:,"}}
 RECORD = {"uuid": "mine", "kv_transfer_params": "mine", "content": [{"uuid": "mine"}], "output": {"uuid": "mine"}}

@@ -43,7 +43,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.main import DirectoryService
 from kvferry.transfer import engine as engine_module
 from kvferry.transfer import native

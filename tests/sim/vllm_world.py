@@ -17,7 +17,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from tests.fakes.vllm import format_metrics
 from tests.sim.loop import SimClock, SimLoop
 

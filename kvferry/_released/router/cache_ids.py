@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.backends.vllm.media_ids import find_parts, refuse_features
+from kvferry.router.payloads.raw import Raw
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:

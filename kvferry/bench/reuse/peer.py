@@ -32,7 +32,7 @@ from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 
 __all__ = ["Row", "run"]

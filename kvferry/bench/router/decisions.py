@@ -23,7 +23,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.main import MAX_YOUNG_OBJECTS
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.policy import Failures, Flight

@@ -1,6 +1,6 @@
 // Parses a chunked stream of server-sent events, and rewrites and records its ordinary tokens. Pure.
 //
-// It reads lines and fields as the WHATWG standard defines them, and writes the normal form of router/api/sse.py. It accepts only
+// It reads lines and fields as the WHATWG standard defines them, and writes the normal form of router/payloads/sse.py. It accepts only
 // input whose handling needs no decision: comments, and tokens that are one data line. The router's Python code parses the rest.
 #pragma once
 

@@ -5,7 +5,7 @@ machine: ``stream`` forwards them from socket to socket, or ``native`` *lends* b
 the router *recalls* them. A *monitor* watches one instance, and a *mirror* is the router's copy of its prefix cache.
 
 - Instances: ``backend``, ``monitor``, ``client``, ``http`` and ``adapters``.
-- Bodies and events: ``bodies``, ``raw``, ``usage``, ``openings``, ``endings`` and ``keep_alive``.
+- Bodies and events: ``usage``, ``openings``, ``endings`` and ``keep_alive``.
 - Cached prefixes: ``prefixes``, ``mirrors``, ``kv_events``, ``rank_events``, ``ranks``, ``miss_tracking`` and ``miss_sharing``.
 - Continuing on another instance: ``recording``, which ``resume`` and ``failover`` implement.
 """

@@ -16,12 +16,9 @@ from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
 from kvferry.common.protocol.trails import REFUSAL_STATUS, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
-from kvferry.router.api import sse
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.headers import filter_headers
-from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import find_message, has_final_event, is_json, is_set
 from kvferry.router.backends.proxy.client import EngineCrashedError, quote_response
 from kvferry.router.backends.proxy.contexts import is_overflow
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, EndDetector, ends_generation, split_opening
@@ -37,7 +34,10 @@ from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
 from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, RefusedError, RolloutError, StoppingError
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.payloads import sse
+from kvferry.router.payloads.bodies import find_message, has_final_event, is_json, is_set
 from kvferry.router.request import steps
+from kvferry.router.request.backend import Ending
 
 __all__ = ["ProxyAttempt"]
 

@@ -20,16 +20,16 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.api.headers import filter_headers
-from kvferry.router.audit.marks import Sampler
 from kvferry.router.backends.proxy.aborts.tracker import AbortTracker
 from kvferry.router.backends.proxy.adapters.keeper import AdapterKeeper
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.marks import Sampler
 from kvferry.router.backends.proxy.miss_tracking import MissLedger
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.moves import Mover
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.refusals import explain_with_refusal

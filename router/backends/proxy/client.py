@@ -15,11 +15,11 @@ from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.headers import filter_headers
-from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.http.session import Session, WebSocket
 from kvferry.router.fleet.blame import EngineError, UnexplainedError
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import parse, write
 
 __all__ = ["Client", "EngineCrashedError", "filter_headers", "quote_response"]
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 
 from kvferry.common.protocol.trails import SILENT_HEAD
-from kvferry.router.api import sse
-from kvferry.router.backends.proxy.bodies import has_final_event
+from kvferry.router.payloads import sse
+from kvferry.router.payloads.bodies import has_final_event
 
 __all__ = ["TYPED_EVENT_PATHS", "EndDetector", "has_last_event"]
 

@@ -9,29 +9,21 @@ import asyncio
 import secrets
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
 
 import msgspec
 
 from kvferry.common.supervisor import restarting, surviving
-from kvferry.errors import ConfigError, KvferryError
+from kvferry.errors import ConfigError
 from kvferry.router import native
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.misses.history import Note, PromptHistory
 from kvferry.router.shared.state import DAY
-
-if TYPE_CHECKING:
-    from kvferry.router.shared.redis_stream import RedisStream
-
+from kvferry.router.shared.streams import PROMPTS_KEY, Pump, Stream, open_stream
 
 _MAX_STREAM_BYTES = 16 << 20
 _MAX_BATCHES = 10_000
 _MAX_BATCH_BYTES = 32 << 10
-_PAGE_SIZE = 16
-# A note is sent at once, because the next turn may follow within milliseconds. Under steady load, batches get larger.
-_MAX_BATCHES_PER_SECOND = 50
-_MAX_BURST_SECONDS = 0.5
-_RETRY_SECONDS = 0.5
 _MAX_ROUTERS = 1024
 _SEED_SECONDS = 3650 * DAY
 
@@ -57,6 +49,8 @@ class PromptExchange:
         self._shared = cluster.shared
         self._last_numbers: dict[str, int] = {}  # By router.
         self._num_batches = 0
+        self._mean_bytes = _MAX_STREAM_BYTES / _MAX_BATCHES
+        self._pump = Pump(cluster.clock, cluster.shared.faults)
         self._has_synced = asyncio.Event()
         self._seeds = self._shared.add_topic("prompt_seeds", int, _SEED_SECONDS, 1)
         # The version decreases with time, so the oldest router's seed wins.
@@ -65,12 +59,9 @@ class PromptExchange:
 
     async def run(self) -> None:
         """Send and receive until cancelled. An embedded directory has only one router."""
-        link = getattr(self._cluster.directory, "link", None)
-        if link is None or native.prompts is None:
+        stream = open_stream(self._cluster.directory, PROMPTS_KEY)
+        if stream is None or native.prompts is None:
             return
-        from kvferry.router.shared.redis_stream import PROMPTS_KEY, RedisStream  # The Redis client is an optional dependency.
-
-        stream = RedisStream(link, PROMPTS_KEY)
         has_notes = asyncio.Event()
         self.history.on_note = has_notes.set
         try:
@@ -87,28 +78,21 @@ class PromptExchange:
         self._has_synced.set()
 
     @restarting("the sending of prompt hashes")
-    async def _send(self, stream: RedisStream, has_notes: asyncio.Event) -> None:
-        now = self._cluster.clock.now
-        next_turn = now()
-        mean_bytes = _MAX_STREAM_BYTES / _MAX_BATCHES
-        while True:
-            await has_notes.wait()
-            has_notes.clear()
-            batches = []
-            while notes := self.history.take_notes(_MAX_BATCH_BYTES, self._shared.to_fleet_time(0)):
-                self._num_batches += 1
-                with suppress(OverflowError, UnicodeEncodeError):  # Engines and clients supply the counts and names.
-                    batches.append(self._encode(_Batch(self._shared.router_id, self._num_batches, self.history.seed, notes)))
-            try:
-                for batch in batches:
-                    mean_bytes += (len(batch) - mean_bytes) / 64
-                    stream.max_entries = min(_MAX_BATCHES, int(_MAX_STREAM_BYTES / mean_bytes))
-                    await stream.append(batch)
-            except KvferryError as error:
-                self._shared.faults.note("send the causes of cache misses to other routers", error)
-                await asyncio.sleep(_RETRY_SECONDS)
-            next_turn = max(next_turn, now() - _MAX_BURST_SECONDS) + 1 / _MAX_BATCHES_PER_SECOND
-            await asyncio.sleep(max(0.0, next_turn - now()))
+    async def _send(self, stream: Stream, has_notes: asyncio.Event) -> None:
+        await self._pump.send(partial(self._append_next, stream, has_notes), "send the causes of cache misses to other routers")
+
+    async def _append_next(self, stream: Stream, has_notes: asyncio.Event) -> None:
+        await has_notes.wait()  # A note is sent at once, because the next turn may follow within milliseconds.
+        has_notes.clear()
+        batches = []
+        while notes := self.history.take_notes(_MAX_BATCH_BYTES, self._shared.to_fleet_time(0)):
+            self._num_batches += 1
+            with suppress(OverflowError, UnicodeEncodeError):  # Engines and clients supply the counts and names.
+                batches.append(self._encode(_Batch(self._shared.router_id, self._num_batches, self.history.seed, notes)))
+        for batch in batches:
+            self._mean_bytes += (len(batch) - self._mean_bytes) / 64
+            stream.max_entries = min(_MAX_BATCHES, int(_MAX_STREAM_BYTES / self._mean_bytes))
+            await stream.append(batch)
 
     def _encode(self, batch: _Batch) -> bytes:
         if self._cluster.cipher.has_secret:
@@ -117,26 +101,15 @@ class PromptExchange:
         return msgspec.msgpack.encode(batch)
 
     @restarting("the reading of other routers' prompt hashes")
-    async def _receive(self, stream: RedisStream) -> None:
+    async def _receive(self, stream: Stream) -> None:
         await self._has_synced.wait()
-        position = b"0"
-        while True:
-            try:
-                entries = await stream.read(position, _PAGE_SIZE, waits=True)
-            except KvferryError as error:
-                self._shared.faults.note("read other routers' causes of cache misses", error)
-                position = b"0"  # Redis derives positions from its clock, and a new primary may have another.
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-            for entry_position, data in entries:
-                position = entry_position
-                # FlightExchange reports a different secret.
-                with (
-                    surviving("the reading of other routers' prompt hashes"),
-                    suppress(msgspec.DecodeError, ValueError, ConfigError),
-                ):
-                    self._apply(_decode(data))
-                await asyncio.sleep(0)
+        await self._pump.receive(stream, self._read_entry, "read other routers' causes of cache misses")
+
+    async def _read_entry(self, data: bytes, **_: bool) -> None:
+        # FlightExchange reports a different secret.
+        with surviving("the reading of other routers' prompt hashes"), suppress(msgspec.DecodeError, ValueError, ConfigError):
+            self._apply(_decode(data))
+        await asyncio.sleep(0)
 
     def _apply(self, batch: _Batch) -> None:
         is_new = batch.router != self._shared.router_id and batch.number > self._last_numbers.get(batch.router, 0)

@@ -18,9 +18,8 @@ from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.router import native
 from kvferry.router.backends.proxy import usage
-from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.misses import diagnostics
 from kvferry.router.misses.attribution import Circumstances, attribute, estimate_reusable
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
@@ -28,6 +27,7 @@ from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Com
 from kvferry.router.misses.history import PromptHistory
 from kvferry.router.misses.memory import Match, PromptMemory, Variant, digest, digest_small
 from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, derive_scope, hash_options
+from kvferry.router.payloads.bodies import is_set
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart

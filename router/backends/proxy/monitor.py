@@ -22,12 +22,12 @@ from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
+from kvferry.router.cluster import Cluster
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.router.scheduling.ranks import RankLoads
 from kvferry.types import DevicePath, Role
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from kvferry.router.api import sse
+from kvferry.router.payloads import sse
 
 _TYPED = re.compile(
     rb'(?:(?:id|retry): .*\n)*(?:event: |data: \{"type": ?")(?:message_start|content_block_start|ping|error'

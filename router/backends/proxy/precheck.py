@@ -20,7 +20,6 @@ from kvferry.common.protocol.trails import Feature
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import is_batch, is_set, splice
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
@@ -28,6 +27,7 @@ from kvferry.router.backends.proxy.prefixes.renderers import Renderer, TokenizeR
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import is_batch, is_set, splice
 from kvferry.router.scheduling.demand import Demand
 
 _PATHS = (*COMPLETION_PATHS, *TYPED_EVENT_PATHS)

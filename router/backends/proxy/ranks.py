@@ -6,10 +6,10 @@ import re
 from collections.abc import Mapping, Sequence
 
 from kvferry.errors import Where
-from kvferry.router.audit.marks import Mark
+from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import RolloutError
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
 

@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 from kvferry.common.protocol.trails import Action, Offer, Withheld
-from kvferry.router.api import sse
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.resume.trail import Trail
+from kvferry.router.payloads import sse
 
 Detokenize = Callable[[Mapping[str, Any], list[int]], Awaitable[str]]
 """Calls the decode instance's ``/detokenize`` with extra body fields and token IDs, and returns the text."""

@@ -20,13 +20,13 @@ from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.aborts.responses import build_aborted
 from kvferry.router.backends.proxy.aborts.tracker import OpenRequest
-from kvferry.router.backends.proxy.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
 from kvferry.router.backends.proxy.keep_alive import KeepAlive
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.precheck import Precheck
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, GENERATING_PATHS, ProxyRequest
 from kvferry.router.fleet.blame import EngineError, EngineTimeoutError
+from kvferry.router.payloads.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 

@@ -11,21 +11,18 @@ import msgspec
 
 from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
-from kvferry.router.audit.marks import Mark
-from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.backends.proxy.contexts import find_too_short
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.recording import TextRecording
+from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.prefixes.homes import Conversation
 from kvferry.router.backends.proxy.prefixes.prompt_fields import ignores_billing_header
 from kvferry.router.backends.proxy.prefixes.routing_keys import derive_keys
-from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.recording import Recording
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.recording import TrailRecording
@@ -34,6 +31,9 @@ from kvferry.router.backends.proxy.stated_work import read_stated_work
 from kvferry.router.backends.proxy.subjects import ProxySubject
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.prompts import split
+from kvferry.router.payloads.bodies import is_batch, is_set, measure_prompt
+from kvferry.router.payloads.raw import outline
+from kvferry.router.request.backend import Attempt
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.request.remainder import deduct_output
 from kvferry.router.request.run import Run

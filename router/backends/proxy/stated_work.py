@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, is_batch, is_set
-from kvferry.router.backends.proxy.raw import Raw
+from kvferry.router.payloads.bodies import MESSAGE_FIELDS, is_batch, is_set
+from kvferry.router.payloads.raw import Raw
 
 _MAX_TOKENS = 1 << 20
 _MAX_COUNT = 1 << 10

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 
-from kvferry.router.api import sse
 from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.http.response import Lend, Response, Shortcut
+from kvferry.router.payloads import sse
 
 __all__ = ["read_events"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from kvferry.router.backends.proxy.bodies import find_message
+from kvferry.router.payloads.bodies import find_message
 
 _OPENAI_ERROR = re.compile(rb'(?:(?:event|id|retry): .*\n)*data: \{"error".*"(?:status_)?code": ?(5\d\d)\b')
 # The Messages API has an error type in place of a status.

@@ -7,10 +7,10 @@ from typing import Any, Protocol
 
 from xxhash import xxh3_128
 
-from kvferry.router.api.spliced import Outgoing, Spliced
-from kvferry.router.backends.proxy.bodies import is_set, splice
 from kvferry.router.backends.proxy.recording import Recording
 from kvferry.router.backends.proxy.stated_work import read_stated_work
+from kvferry.router.payloads.bodies import is_set, splice
+from kvferry.router.payloads.spliced import Outgoing, Spliced
 from kvferry.router.request.run import Run
 
 # These may change in a retry, and do not change what an engine computes.

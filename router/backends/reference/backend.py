@@ -18,7 +18,7 @@ from kvferry.router.backends.reference.jobs import Job, names_directory
 from kvferry.router.backends.reference.request import ReferenceRequest
 from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.refusals import explain_with_refusal

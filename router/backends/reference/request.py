@@ -19,7 +19,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.backends.reference.text import Piece, TextStream
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules

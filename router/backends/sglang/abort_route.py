@@ -19,8 +19,8 @@ from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.aborts import calls
 from kvferry.router.backends.proxy.aborts.names import Names, count_prompts
 from kvferry.router.backends.proxy.adapters.calls import get_sglang_admin_headers
-from kvferry.router.backends.proxy.bodies import is_batch, write
 from kvferry.router.backends.sglang.backend import SglangBackend
+from kvferry.router.payloads.bodies import is_batch, write
 
 
 class _Call(Struct):

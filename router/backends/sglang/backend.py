@@ -8,13 +8,13 @@ from collections.abc import Collection, Mapping
 from kvferry.config import RouterConfig
 from kvferry.router.backends.proxy.adapters.calls import get_sglang_admin_headers
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.sglang.monitor import Monitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG, Pair
+from kvferry.router.payloads.bodies import write
 from kvferry.types import Role
 
 __all__ = ["SglangBackend"]

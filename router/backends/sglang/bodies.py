@@ -8,9 +8,9 @@ from typing import Any
 
 from kvferry.common.protocol.audits import PARAM
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.spliced import Outgoing
-from kvferry.router.backends.proxy.bodies import is_batch, splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
+from kvferry.router.payloads.bodies import is_batch, splice
+from kvferry.router.payloads.spliced import Outgoing
 
 __all__ = ["DIALECT", "add_order", "build_pair", "is_batch", "sanitize"]
 

@@ -12,15 +12,15 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.aborts.names import Names
-from kvferry.router.backends.proxy.bodies import parse, read, write
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
-from kvferry.router.backends.proxy.raw import release
 from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.sglang import abort_route, bodies, health, samples, token_outputs
 from kvferry.router.backends.sglang.backend import ABORT_PATH, SglangBackend
 from kvferry.router.backends.sglang.fanout import Fanout
 from kvferry.router.backends.sglang.named_ranks import RANK
 from kvferry.router.backends.sglang.request import SCORING_PATHS, SPLIT_PATHS, SglangRequest
+from kvferry.router.payloads.bodies import parse, read, write
+from kvferry.router.payloads.raw import release
 
 __all__ = ["create"]
 

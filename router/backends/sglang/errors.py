@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from kvferry.common.protocol.retries import RUNNING_TIMEOUT, WAITING_TIMEOUT
-from kvferry.router.backends.proxy.bodies import find_stream_error
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
+from kvferry.router.payloads.bodies import find_stream_error
 
 ABORT_REASON = "Aborted by AbortReq"
 RECEIVER_LEFT = re.compile(r"the receiver of \S+ aborted")  # From kvferry's backend on a prefill instance.

@@ -25,12 +25,12 @@ from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoin
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.sglang.step_reports import StepReports, read_max_adapters, read_speed_settings
+from kvferry.router.cluster import Cluster
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 
 __all__ = ["Monitor"]

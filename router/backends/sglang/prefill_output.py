@@ -8,9 +8,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import edit_events, is_set, parse, write
 from kvferry.router.backends.sglang.bodies import DECODE_ONLY_FIELDS
 from kvferry.router.backends.sglang.token_outputs import HIDDEN_STATES, make_refusal
+from kvferry.router.payloads.bodies import edit_events, is_set, parse, write
 
 __all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
 

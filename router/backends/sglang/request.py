@@ -14,9 +14,7 @@ from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Feature, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.router.api.bulk import Outgoing
-from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
-from kvferry.router.backends.proxy.bodies import find_message, is_set, splice
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
@@ -28,7 +26,9 @@ from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
 from kvferry.router.fleet.blame import EngineTimeoutError
 from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
+from kvferry.router.payloads.bodies import find_message, is_set, splice
 from kvferry.router.request import steps
+from kvferry.router.request.backend import Ending
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import RequestId
 

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.sse import DONE, split_event, split_events
-from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.sglang.bodies import is_batch
+from kvferry.router.payloads.bodies import parse, write
+from kvferry.router.payloads.sse import DONE, split_event, split_events
 
 __all__ = ["StreamJoiner", "join", "split"]
 

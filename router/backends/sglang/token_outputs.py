@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.sglang.bodies import is_batch
+from kvferry.router.payloads.bodies import is_set
 
 __all__ = ["HIDDEN_STATES", "ROUTED_EXPERTS", "adapt", "check", "make_refusal"]
 

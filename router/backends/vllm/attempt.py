@@ -14,7 +14,6 @@ from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
-from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import ends_generation
@@ -34,6 +33,7 @@ from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.fleet.blame import RefusedError, RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
+from kvferry.router.request.backend import Ending
 from kvferry.router.request.move import Move
 from kvferry.router.request.steps import Part
 

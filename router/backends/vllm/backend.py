@@ -18,7 +18,6 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy.adapters.resolving import AdapterSpreader
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
@@ -26,10 +25,11 @@ from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.backends.vllm.prefetch import Prefetcher
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import RolloutError, recast
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.ids import shorten_id
 from kvferry.router.fleet.instances import VLLM, Instance, Pair
+from kvferry.router.payloads.bodies import write
 from kvferry.router.shared.state import DAY
 from kvferry.types import RequestId, Role
 

@@ -6,11 +6,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.api.spliced import Outgoing
-from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
-from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.backends.proxy.usage import find_usage
+from kvferry.router.payloads.bodies import is_set, parse, read, serialize_prompt, splice, write
+from kvferry.router.payloads.raw import Raw, outline
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.types import RequestId
 
 __all__ = [

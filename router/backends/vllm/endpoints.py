@@ -13,8 +13,6 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.errors import json_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
-from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES
-from kvferry.router.backends.proxy.raw import outline, release
 from kvferry.router.backends.vllm import (
     abort_route,
     bodies,
@@ -29,6 +27,8 @@ from kvferry.router.backends.vllm import (
 from kvferry.router.backends.vllm.backend import ABORT_PATH, VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
+from kvferry.router.payloads.bodies import MAX_PARSED_BYTES
+from kvferry.router.payloads.raw import outline, release
 
 __all__ = ["create"]
 

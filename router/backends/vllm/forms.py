@@ -15,7 +15,7 @@ from email.utils import collapse_rfc2231_value
 from urllib.parse import quote
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.spliced import Piece, Spliced
+from kvferry.router.payloads.spliced import Piece, Spliced
 
 __all__ = ["Field", "read", "write"]
 

@@ -14,7 +14,7 @@ from kvferry.common.logs import shown
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.vllm import bodies
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import Role
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.raw import Raw
+from kvferry.router.payloads.raw import Raw
 
 # The fields of a message, a tool result or a document to score from which vLLM reads content parts.
 _PART_FIELDS = ("content", "output", "reasoning")

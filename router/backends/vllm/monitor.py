@@ -41,12 +41,12 @@ from kvferry.router.backends.vllm.keeping import Keeping
 from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.backends.vllm.step_reports import StepReports
 from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
+from kvferry.router.cluster import Cluster
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 
 __all__ = ["Monitor"]

@@ -13,7 +13,7 @@ from kvferry.errors import KvferryError, ProtocolError
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder, StoredPrefix
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.forecast import PrefillPlan
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import NodeAddress

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import is_batch
 from kvferry.router.backends.proxy.prefixes.finder import StoredPrefix
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
@@ -15,6 +14,7 @@ from kvferry.router.backends.vllm.attempt import VllmAttempt, get_origin_headers
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.payloads.bodies import is_batch
 from kvferry.router.scheduling.policy import Demand
 
 __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from kvferry.common.protocol.engine_report import EngineReport, parse_engine_report
 from kvferry.common.protocol.steps import StepMeter, StepTotals, is_plausible
-from kvferry.router.scheduling.estimates.batch import BatchReport
+from kvferry.router.estimates.batch import BatchReport
 
 _STEPS = "iteration_tokens_total_count"
 _COMPUTED = "iteration_tokens_total_sum"

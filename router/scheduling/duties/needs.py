@@ -10,8 +10,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.occupancy import measure_occupancy
 
 DEFAULT_SLOTS = 256

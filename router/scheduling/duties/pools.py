@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
+from kvferry.router.estimates.engines import Profile
+from kvferry.router.estimates.fits import FADE_SECONDS
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.needs import Needs
 from kvferry.router.scheduling.duties.roster import describe_duty, explain_isolation
-from kvferry.router.scheduling.estimates.engines import Profile
-from kvferry.router.scheduling.estimates.fits import FADE_SECONDS
 from kvferry.types import Role
 
 _UPDATE_SECONDS = 0.5

@@ -7,8 +7,8 @@ import pytest
 
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.links.health import LinkHealth
-from kvferry.router.scheduling.estimates.network import Network
 from kvferry.router.scheduling.flight import Flight
+from kvferry.router.scheduling.network import Network
 from kvferry.sim import router
 from kvferry.sim.config import CompareConfig
 from kvferry.sim.inputs import build_cluster, build_routing

@@ -13,7 +13,7 @@ from kvferry.errors import MemoryUnavailableError, NoWorkersError, OverloadedErr
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.proto.codec import api
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.types import Role
 from kvferry.workers.session.attachment import request_pool

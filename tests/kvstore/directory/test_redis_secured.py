@@ -15,7 +15,7 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.launch.cluster import free_port
-from kvferry.router.shared.flights import open_stream
+from kvferry.router.shared.streams import open_stream
 from kvferry.security.authority import Authority
 from tests.fakes.cluster import eventually
 

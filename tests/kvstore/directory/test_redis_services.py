@@ -18,9 +18,9 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.kvstore.directory import InventoryReport, Replica
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.launch.cluster import free_port
-from kvferry.router.shared.flights import open_stream
 from kvferry.router.shared.state import Position
 from kvferry.router.shared.stores import open_store
+from kvferry.router.shared.streams import open_stream
 from kvferry.router.shared.topics import Change
 from tests.fakes.cluster import eventually
 from tests.kvstore.directory.announcements import node

@@ -46,7 +46,7 @@ async def count_pinned(fleet):
 
 @pytest.fixture
 async def fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p")
         yield fleet

@@ -22,7 +22,7 @@ TEXT = ("quickbrownfox" * 9)[: 3 * LAYOUT.block_tokens]
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.router.admin.watch._TIMEOUT_SECONDS", 30)
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
 

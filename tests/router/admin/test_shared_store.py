@@ -23,7 +23,7 @@ KEY = compute_keys(TEXT)[-1].hex()
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
 
 

@@ -13,7 +13,7 @@ UPDATED = WeightStatus("version:step-2")
 
 @pytest.fixture(autouse=True)
 def _frequent_polls(monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
 
 
 async def count_cached(fleet, **selection):

@@ -61,8 +61,8 @@ def _fast_fakes(monkeypatch):
     monkeypatch.setattr(stores, "FakeVllm", NanVllm)
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     monkeypatch.setattr("kvferry.workers.withdrawal.middleware._MIN_READ_INTERVAL_SECONDS", 0)
-    for name in ("cluster._POLL_SECONDS", "pairs._HEALTH_CHECK_SECONDS", "pairs._MAX_RETRY_SECONDS"):
-        monkeypatch.setattr(f"kvferry.router.fleet.{name}", 0.1)
+    for name in ("cluster._POLL_SECONDS", "fleet.pairs._HEALTH_CHECK_SECONDS", "fleet.pairs._MAX_RETRY_SECONDS"):
+        monkeypatch.setattr(f"kvferry.router.{name}", 0.1)
     for name in ("_POLL_SECONDS", "_CANARY_SECONDS", "_LOST_SECONDS"):
         monkeypatch.setattr(f"kvferry.router.backends.proxy.withdrawal.nans.{name}", 0.1)
 

@@ -10,10 +10,10 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Entry
 from kvferry.router.admission.pressure import measure_pressure
 from kvferry.router.backends.proxy.priorities import PriorityRule
+from kvferry.router.estimates.batch import Batch, BatchReport
+from kvferry.router.estimates.fits import Ratio
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.scheduling.estimates.batch import Batch, BatchReport
-from kvferry.router.scheduling.estimates.fits import Ratio
 from tests.router.admission.pools import NOW, Pools
 
 

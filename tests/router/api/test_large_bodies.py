@@ -8,15 +8,15 @@ import pytest
 from kvferry.errors import InvalidRequestError
 from kvferry.router import native
 from kvferry.router.api.folds import Folds
-from kvferry.router.api.spliced import Spliced
-from kvferry.router.backends.proxy.bodies import measure_prompt, read, serialize_prompt, splice
-from kvferry.router.backends.proxy.raw import Raw, outline, release
 from kvferry.router.backends.sglang import bodies as sglang
 from kvferry.router.backends.sglang import samples
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.media_ids import scope_media_ids
 from kvferry.router.backends.vllm.retention import read_retention
+from kvferry.router.payloads.bodies import measure_prompt, read, serialize_prompt, splice
+from kvferry.router.payloads.raw import Raw, outline, release
+from kvferry.router.payloads.spliced import Spliced
 
 pytestmark = pytest.mark.skipif(not native.prompts, reason="needs the native core")
 

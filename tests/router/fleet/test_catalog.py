@@ -83,7 +83,7 @@ class Pods:
 async def pods(request, model_dir, hub, monkeypatch):
     for module in ("fleet.registry", "backends.proxy.backend"):
         monkeypatch.setattr(f"kvferry.router.{module}._RETENTION_SECONDS", -1)
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     node = FakeNode("template", Role.DECODE, model_dir, hub)
     await node.start(EmbeddedDirectory(SystemClock()))
     async with contextlib.AsyncExitStack() as stack:

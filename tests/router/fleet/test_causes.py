@@ -84,7 +84,7 @@ async def test_flags_that_differ_explain_only_a_mismatch_that_they_can_cause(fle
 
 
 async def test_loading_engine_causes_warnings_only_once_it_is_overdue(fleet, caplog, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._MIN_LOGGED_GAP_SECONDS", 0)
+    monkeypatch.setattr("kvferry.router.cluster._MIN_LOGGED_GAP_SECONDS", 0)
     caplog.set_level(logging.INFO)
     await fleet.add("p")
     await announce_engine(fleet, "d", f"http://127.0.0.1:{free_port()}")

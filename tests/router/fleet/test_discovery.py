@@ -81,8 +81,8 @@ def test_instance_list_is_treated_as_incomplete_for_a_grace_period_after_a_direc
 
 
 async def test_readiness_dashboard_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._MIN_LOGGED_GAP_SECONDS", 0)
-    monkeypatch.setattr("kvferry.router.fleet.cluster.MAX_LOADING_SECONDS", 0)
+    monkeypatch.setattr("kvferry.router.cluster._MIN_LOGGED_GAP_SECONDS", 0)
+    monkeypatch.setattr("kvferry.router.cluster.MAX_LOADING_SECONDS", 0)
 
     async def expect_gaps(*gaps):
         body = await fleet.until(lambda body: body["why"] == "; ".join(gaps))

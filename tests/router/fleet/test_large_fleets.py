@@ -7,7 +7,7 @@ import gc
 
 from kvferry.common.pacing import gather_paced
 from kvferry.router.admin.node_metrics import NodeMetrics
-from kvferry.router.collector import FullCollections, collect_garbage
+from kvferry.router.process.collector import FullCollections, collect_garbage
 
 
 def test_full_garbage_collection_runs_only_after_large_or_lasting_heap_growth() -> None:

@@ -17,7 +17,7 @@ from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.admin.views import readiness
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes

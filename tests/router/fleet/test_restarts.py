@@ -41,7 +41,7 @@ class CountingDirectory(RedisDirectory):
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
 @pytest.mark.parametrize("loss", ["restart", "flush"])
 async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(loss, model_dir, hub, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
     server = RedisServer(tmp_path)
@@ -83,7 +83,7 @@ async def test_instances_keep_serving_while_a_restarted_redis_is_repopulated(los
 async def test_router_with_600_open_streams_rejects_no_request_while_a_restarted_redis_is_repopulated(
     model_dir, hub, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     with contextlib.suppress(ImportError):  # Earlier releases can run this test, and fail it.
         monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)

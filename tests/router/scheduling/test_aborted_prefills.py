@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
+from kvferry.router.estimates.engines import prefill_features
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.scheduling.estimates.engines import prefill_features
 from tests.router.admission.pools import Pools
 
 

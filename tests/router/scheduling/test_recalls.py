@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 from tests.router.scheduling.pooled import create_pool
 

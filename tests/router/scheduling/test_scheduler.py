@@ -8,12 +8,12 @@ import pytest
 
 from kvferry.config import Placement
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.router.backends.proxy.bodies import measure_prompt
+from kvferry.router.estimates.engines import prefill_features
+from kvferry.router.estimates.fits import LinearFit
 from kvferry.router.fleet.instances import VLLM, Pair
 from kvferry.router.links.health import LinkHealth
+from kvferry.router.payloads.bodies import measure_prompt
 from kvferry.router.request.feedback import Feedback
-from kvferry.router.scheduling.estimates.engines import prefill_features
-from kvferry.router.scheduling.estimates.fits import LinearFit
 from kvferry.router.scheduling.joint import Joint
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.plugins import create_policy

@@ -14,7 +14,7 @@ from tests.support.redis_server import RedisServer
 @pytest.fixture
 async def replicas(model_dir, hub, tmp_path, monkeypatch):
     monkeypatch.setattr(discovery, "FakeVllm", CountingVllm)
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.1)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.1)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.3)
     monkeypatch.setattr("kvferry.router.fleet.pairs._MAX_RETRY_SECONDS", 0.5)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)

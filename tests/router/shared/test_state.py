@@ -15,7 +15,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.control.fleet import Member
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.savings import Savings
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache, PromptTotals
 from kvferry.router.links.incidents import Culprit, Incidents
 from kvferry.router.links.matrix import LinkMatrix

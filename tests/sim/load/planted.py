@@ -99,7 +99,7 @@ def model_without_pods_is_forgotten(*_):
     return False
 
 
-@_replaces("scheduling.estimates.batch.Batch.update", "idle|slow", "workers")
+@_replaces("estimates.batch.Batch.update", "idle|slow", "workers")
 def half_of_the_batch_stays_empty(original, batch, report, now):
     original(batch, report._replace(max_size=max(1, report.max_size / 2)), now)
 

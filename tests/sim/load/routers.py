@@ -25,8 +25,8 @@ def connect_to(world):
     replacements = {
         "router.app.SystemClock": lambda: SimClock(world.loop),
         "router.backends.combined.Session": lambda *_: Session(world),
-        "router.fleet.cluster.open_store": lambda directory: directory,
-        "router.fleet.cluster.open_stream": lambda directory: directory if len(world.plan.router_starts) > 1 else None,
+        "router.cluster.open_store": lambda directory: directory,
+        "router.cluster.open_stream": lambda directory: directory if len(world.plan.router_starts) > 1 else None,
         "proto.codec.rpc.connect": lambda target, *_: Channel(world, target),
         "proto.codec.rpc.call": Channel.call,
         "router.admission.waiters._POLL_SECONDS": _POLL_SECONDS,

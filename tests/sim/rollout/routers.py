@@ -17,7 +17,7 @@ from kvferry.router.backends.sglang.request import SglangRequest
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.request import VllmRequest
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.terms import Terms
 from tests.sim.loop import SimClock
@@ -44,7 +44,7 @@ class Router:
         policy = create_policy(self._config.placement)
         if plan.favors_handoffs:
             policy.weights = _HANDOFF_WEIGHTS
-        with mock.patch("kvferry.router.fleet.cluster.open_store", return_value=store):
+        with mock.patch("kvferry.router.cluster.open_store", return_value=store):
             self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics(), policy)
         self.cluster.shared.router_id = f"router-{len(world.routers):02}"
         self.cluster.rng = Random(world.rng.random())

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, SILENT_HEAD, Action, Output, Record
-from kvferry.router.api.sse import DONE, split_events
 from kvferry.router.backends.proxy.endings import EndDetector
 from kvferry.router.backends.proxy.resume.trail import Trail, split_withheld
+from kvferry.router.payloads.sse import DONE, split_events
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from tests.workers.resume.fake_adapter import Adapter

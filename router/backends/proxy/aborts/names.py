@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from kvferry.router.backends.proxy.raw import Raw
+from kvferry.router.payloads.raw import Raw
 
 _DIGITS = "0123456789"
 

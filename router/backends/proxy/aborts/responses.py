@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.api.sse import DONE
-from kvferry.router.backends.proxy.bodies import is_batch, is_set, write
+from kvferry.router.payloads.bodies import is_batch, is_set, write
+from kvferry.router.payloads.sse import DONE
 
 _MAX_SAMPLES = 1024
 _USAGE = {"prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0}

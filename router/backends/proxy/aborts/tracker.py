@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.aborts.names import Names, find_stem
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.run import Run
 

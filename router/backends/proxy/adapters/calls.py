@@ -11,10 +11,10 @@ import msgspec
 from kvferry.common.protocol.adapters import LOAD_PATH, RECEIPTS_QUERY, UNLOAD_PATH, VERSION_HEADER, Receipt
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.adapters.plan import Order, Result
-from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.instances import SGLANG, VLLM
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import write
 
 CALL_SECONDS = 600.0
 """A load may download the adapter, and SGLang's unload waits for the adapter's requests."""

@@ -24,7 +24,7 @@ from kvferry.errors import NoWorkersError, Stage, Where
 from kvferry.router.backends.proxy.adapters import calls
 from kvferry.router.backends.proxy.adapters.plan import FailedRepair, Order
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.shared.state import DAY
 

@@ -14,10 +14,10 @@ from kvferry.common.pacing import gather_paced
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.adapters import calls
 from kvferry.router.backends.proxy.adapters.keeper import AdapterKeeper
-from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import write
 
 _RETRY_SECONDS = 30.0
 

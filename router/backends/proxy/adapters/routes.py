@@ -20,12 +20,12 @@ from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoW
 from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
 from kvferry.router.api.errors import error_response, json_response, plain_error_response
 from kvferry.router.api.headers import filter_headers
-from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.adapters import calls, sagemaker
 from kvferry.router.backends.proxy.adapters.plan import Order, Result, choose_model, choose_response
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
+from kvferry.router.payloads import bodies
 
 audit = logging.getLogger("kvferry.audit")
 

@@ -15,9 +15,9 @@ from itertools import combinations
 from typing import Any
 
 from kvferry.errors import InvalidRequestError, ProtocolError
-from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
 from kvferry.router.backends.proxy.failover.transcript import PARSED, Transcript, format_event, get_text, is_parsed, parse_event
+from kvferry.router.payloads.bodies import is_set
 
 __all__ = ["Continuation"]
 

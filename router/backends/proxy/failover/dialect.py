@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import is_set
+from kvferry.router.payloads.bodies import is_set
 
 __all__ = ["Dialect", "list_stops"]
 

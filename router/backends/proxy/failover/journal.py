@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
+from kvferry.router.payloads.bodies import is_set
 
 __all__ = ["Journal"]
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from kvferry.router.api import sse
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
@@ -22,6 +21,7 @@ from kvferry.router.backends.proxy.recording import (
     TokenCounts,
     relay_recorded,
 )
+from kvferry.router.payloads import sse
 
 
 class TextRecording(Recording):

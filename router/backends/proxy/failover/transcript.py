@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.api.sse import DONE, split_event
-from kvferry.router.backends.proxy.bodies import is_set, parse, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.payloads.bodies import is_set, parse, write
+from kvferry.router.payloads.sse import DONE, split_event
 
 __all__ = ["PARSED", "Transcript", "format_event", "get_text", "is_parsed", "parse_event"]
 

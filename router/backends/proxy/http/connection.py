@@ -11,8 +11,8 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from kvferry.router.api.bulk import write_in_slices
 from kvferry.router.api.headers import add_field
-from kvferry.router.api.spliced import MAX_COPIED_BYTES, Outgoing, Piece
 from kvferry.router.backends.proxy.http.response import Response
+from kvferry.router.payloads.spliced import MAX_COPIED_BYTES, Outgoing, Piece
 
 __all__ = ["Connection"]
 

@@ -21,10 +21,10 @@ from kvferry.clock import Clock, SystemClock
 from kvferry.common.open_files import explain_exhaustion
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Where
-from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.spliced import Outgoing
 
 __all__ = ["Session", "WebSocket", "create_tls_context"]
 

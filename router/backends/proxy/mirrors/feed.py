@@ -15,7 +15,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client, EngineCrashedError
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.types import Role
 

@@ -24,10 +24,10 @@ from kvferry.router.backends.proxy.prefixes.media import cut_opening, extend_hit
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
-from kvferry.router.backends.proxy.raw import retain
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.cached_runs import remember_salt
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import VLLM
+from kvferry.router.payloads.raw import retain
 from kvferry.router.request.tokens import HAS_CORE, Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand

@@ -17,10 +17,10 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from kvferry.router import native
-from kvferry.router.backends.proxy.bodies import MEDIA_BYTES, MESSAGE_FIELDS, list_inline_media, measure_prompt, read, write
 from kvferry.router.backends.proxy.prefixes.known_prompts import find_last_reply
-from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.misses.prompts import FIRST_MESSAGE
+from kvferry.router.payloads.bodies import MEDIA_BYTES, MESSAGE_FIELDS, list_inline_media, measure_prompt, read, write
+from kvferry.router.payloads.raw import Raw
 from kvferry.router.scheduling.history import MIN_FULL_HIT_RATIO, seed_scope
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
 

@@ -9,10 +9,10 @@ from typing import Any
 from xxhash import xxh3_128_digest
 
 from kvferry.router import native
-from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, splice, write
-from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.misses.prompts import OPTION_FIELDS
+from kvferry.router.payloads.bodies import MESSAGE_FIELDS, splice, write
+from kvferry.router.payloads.raw import Raw
 
 CONTENT_FIELDS = {
     "/v1/completions": "prompt",

@@ -11,8 +11,8 @@ import numpy as np
 
 from kvferry.common.protocol.rendering import RENDER_PATH
 from kvferry.router.api.bulk import offload
-from kvferry.router.backends.proxy.bodies import splice
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.payloads.bodies import splice
 from kvferry.router.request.tokens import Tokens, parse_tokens
 
 _TOKENIZE_PATHS = ("/v1/completions", "/v1/chat/completions")

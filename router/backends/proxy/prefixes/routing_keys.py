@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from kvferry.router.backends.proxy.bodies import measure_prompt, serialize_prompt
 from kvferry.router.backends.proxy.prefixes.homes import Conversation, identify_conversation
 from kvferry.router.backends.proxy.prefixes.media import hash_messages, weigh_ratios
 from kvferry.router.backends.proxy.prefixes.prompt_fields import drop_billing_header
 from kvferry.router.backends.proxy.stated_work import count_media
 from kvferry.router.misses.prompts import split
+from kvferry.router.payloads.bodies import measure_prompt, serialize_prompt
 from kvferry.router.request.tokens import HAS_CORE
 from kvferry.router.scheduling.history import hash_prefixes
 

@@ -9,15 +9,15 @@ from typing import Any
 from kvferry.clock import Clock
 from kvferry.errors import PeerUnavailableError
 from kvferry.router.api.bulk import offload
-from kvferry.router.backends.proxy.bodies import splice, write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, describe_turn
 from kvferry.router.backends.proxy.prefixes.prompt_fields import CONTENT_FIELDS, has_media, hash_scope, shorten_preamble
 from kvferry.router.backends.proxy.prefixes.renderers import Renderer, TokenizeRenderer
-from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import splice, write
+from kvferry.router.payloads.raw import Raw, outline
 from kvferry.router.request.tokens import HAS_CORE, Tokens, parse_tokens, to_tokens
 
 __all__ = ["NotTokenizedError", "Tokenizer"]

@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
 
-from kvferry.router.api.sse import Batch
 from kvferry.router.backends.proxy.endings import has_last_event
 from kvferry.router.backends.proxy.resume.trail import split_withheld
+from kvferry.router.payloads.sse import Batch
 from kvferry.router.request.move import Move
 from kvferry.router.request.run import Run
 

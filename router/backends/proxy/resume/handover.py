@@ -11,11 +11,11 @@ import msgspec
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import Action, Feature, Record
 from kvferry.errors import DeadlineExceededError, KvferryError
-from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.movable import Movable
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import write
 from kvferry.router.request.move import Move
 
 _QUERY_SECONDS = 2.0

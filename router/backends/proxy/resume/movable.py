@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from kvferry.common.protocol.trails import MOVE_HEADROOM
-from kvferry.router.backends.proxy.bodies import is_set, write
-from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.backends.proxy.resume.trail import Trail
+from kvferry.router.payloads.bodies import is_set, write
+from kvferry.router.payloads.raw import Raw
 from kvferry.router.request.run import Run
 
 # Quotes inside JSON strings are escaped, so the text of a message cannot match.

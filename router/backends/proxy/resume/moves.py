@@ -17,7 +17,7 @@ from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.handover import Handover
 from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
 from kvferry.router.backends.proxy.resume.rebalancing import Rebalancer
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.failover import cannot_continue
 from kvferry.router.request.move import Move

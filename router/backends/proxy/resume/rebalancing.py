@@ -14,7 +14,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.handover import Handover
 from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.records import Record
 from kvferry.router.request.move import Move
 from kvferry.router.scheduling.moves import Round

@@ -28,7 +28,7 @@ from kvferry.common.protocol.trails import (
     Withheld,
 )
 from kvferry.errors import ProtocolError
-from kvferry.router.backends.proxy.bodies import is_set
+from kvferry.router.payloads.bodies import is_set
 
 __all__ = ["Trail", "find_obstacle", "split_withheld"]
 

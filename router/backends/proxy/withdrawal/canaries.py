@@ -10,12 +10,12 @@ from enum import Enum, auto
 from typing import Any
 
 from kvferry.errors import KvferryError
-from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.payloads.bodies import parse, write
 
 # This fills whole blocks of the usual sizes. A block's unused slots may hold the NaNs of an earlier request.
 _NUM_TOKENS = 256

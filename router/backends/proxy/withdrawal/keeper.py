@@ -27,7 +27,7 @@ from kvferry.common.protocol.withdrawals import (
 )
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.shared.state import DAY
 

@@ -19,7 +19,7 @@ from kvferry.common.supervisor import restarting
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.withdrawal.canaries import Result, run_canaries
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper, get_base_models
-from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
 
 _POLL_SECONDS = 0.5

@@ -28,7 +28,7 @@ def test_block_keys_of_a_hicache_sliding_window_pool_stay_compatible_with_stored
 
 
 async def test_blocks_of_extra_hicache_pools_are_evicted_with_their_kv_pages(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr(stores, "get_stage_fingerprint", lambda _: HICACHE)
     objects = tmp_path / "objects"
     state = STATE.derive(PAGES[-1:])

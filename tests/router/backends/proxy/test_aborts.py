@@ -12,9 +12,9 @@ from kvferry.config import Engine
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.aborts.responses import build_aborted
-from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.sglang import abort_route as sglang_route
 from kvferry.router.backends.vllm import abort_route as vllm_route
+from kvferry.router.payloads.bodies import read
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import FakeVllm, listening
@@ -129,7 +129,7 @@ class Fleet:
 
 @pytest.fixture(params=["vllm", "sglang"])
 async def fleet(request, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.delenv("SGLANG_ADMIN_API_KEY", raising=False)
     async with contextlib.AsyncExitStack() as stack:

@@ -90,7 +90,7 @@ class Fleet:
 
 @pytest.fixture(params=["vllm", "sglang"])
 async def fleet(request, model_dir, hub, monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.2)
     monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)

@@ -12,9 +12,9 @@ import uvloop
 from aiohttp import web
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
-from kvferry.router.api.spliced import Spliced
 from kvferry.router.backends.proxy.http import session as sessions
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.payloads.spliced import Spliced
 
 OK = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"
 CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"

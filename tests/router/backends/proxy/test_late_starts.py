@@ -139,7 +139,7 @@ async def wait_for_blocks(router, engine, number):
 async def fleet(monkeypatch):
     if MockFeed:
         monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     async with contextlib.AsyncExitStack() as stack:
         fleet = Fleet(stack)
         await stack.enter_async_context(listening(fleet.decode))

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES, read
 from kvferry.router.backends.proxy.resume.moves import has_media_url
+from kvferry.router.payloads.bodies import MAX_PARSED_BYTES, read
 
 URL = "http://127.0.0.1/a.png"
 INLINE = "data:image/png;base64,AAAA"

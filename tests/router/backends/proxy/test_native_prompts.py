@@ -9,9 +9,9 @@ from os.path import commonprefix
 
 import pytest
 
-from kvferry.router.backends.proxy import bodies
 from kvferry.router.misses.memory import PromptMemory, Variant
 from kvferry.router.misses.prompts import split
+from kvferry.router.payloads import bodies
 from tests.fakes.miss_world import needs_core
 
 pytestmark = needs_core

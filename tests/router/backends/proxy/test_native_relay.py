@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.common.protocol.trails import RECORD_KEY, SILENT_HEAD
-from kvferry.router.api.sse import BlockReader, normalize, split_events
-from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
 from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
 from kvferry.router.native import Relay
+from kvferry.router.payloads.bodies import has_final_event
+from kvferry.router.payloads.sse import BlockReader, normalize, split_events
 from tests.fakes import sse
 
 pytestmark = pytest.mark.skipif(Relay is None, reason="the native core is not in use")

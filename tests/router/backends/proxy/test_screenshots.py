@@ -7,9 +7,9 @@ import pytest
 from aiohttp.test_utils import RawTestServer
 
 from kvferry.config import Engine
-from kvferry.router.backends.proxy.bodies import encode_messages, parse, read, splice, write
 from kvferry.router.backends.proxy.prefixes.media import cut_opening, extend_hits
 from kvferry.router.backends.proxy.prefixes.routing_keys import derive_keys
+from kvferry.router.payloads.bodies import encode_messages, parse, read, splice, write
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.policy import Demand
 from tests.fakes.cluster import eventually, serving

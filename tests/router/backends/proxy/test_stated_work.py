@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.proxy.stated_work import StatedWork, read_stated_work
+from kvferry.router.payloads.bodies import read
 from kvferry.router.request import steps
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.scheduling.policy import Demand

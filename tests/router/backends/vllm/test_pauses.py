@@ -12,7 +12,7 @@ STALL_SECONDS = 0.5
 
 @pytest.fixture(autouse=True)
 def _frequent_checks(monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.backends.vllm.monitor._CANARY_SECONDS", 0.3)
 

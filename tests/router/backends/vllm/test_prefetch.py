@@ -25,7 +25,7 @@ def _short_waits(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.vllm.prefetch._CALL_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LOCATE_SECONDS", 30)
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
 
 

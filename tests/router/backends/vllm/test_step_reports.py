@@ -8,7 +8,7 @@ import pytest
 from kvferry.common.protocol.engine_report import EngineReport
 from kvferry.common.protocol.steps import StepTotals
 from kvferry.router.backends.vllm.step_reports import StepReports
-from kvferry.router.scheduling.estimates.batch import BatchReport
+from kvferry.router.estimates.batch import BatchReport
 
 
 def format_metrics(num_steps, **changes):

@@ -15,7 +15,7 @@ FAILED = WeightStatus(failure="reload_weights raised OSError").encode()
 
 @pytest.fixture(autouse=True)
 def _frequent_checks(monkeypatch):
-    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.05)
 
 

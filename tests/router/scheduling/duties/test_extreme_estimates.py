@@ -10,11 +10,11 @@ from kvferry.common.protocol.steps import StepMeter, StepTotals, is_plausible
 from kvferry.router.admission.capacity import Capacity, Headroom
 from kvferry.router.admission.controller import Controller, Limits
 from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.estimates.batch import BatchReport
+from kvferry.router.estimates.lengths import Responses
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.duties.advice import advise_split
-from kvferry.router.scheduling.estimates.batch import BatchReport
-from kvferry.router.scheduling.estimates.lengths import Responses
 from kvferry.router.scheduling.moves import Round
 from kvferry.types import Role
 from tests.router.scheduling.pooled import ADAPTERS, create_pool

@@ -9,8 +9,8 @@ from unittest import mock
 from kvferry.clock import ManualClock
 from kvferry.config import Placement
 from kvferry.node import EngineInfo
-from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.proxy.prefixes.tokenizing import Tokenizer
+from kvferry.router.payloads.bodies import read
 from kvferry.types import Role
 from tests.fakes import cluster
 from tests.fakes.conversations import PATHS, Conversation

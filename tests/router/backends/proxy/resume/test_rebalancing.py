@@ -14,7 +14,7 @@ from kvferry.common.protocol.features import FeatureOff, OptionalFeature
 from kvferry.common.protocol.steps import StepTotals
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, Action, Computation, Output, Record
 from kvferry.router.backends.proxy.resume.trail import Trail
-from kvferry.router.scheduling.estimates.fits import Ratio
+from kvferry.router.estimates.fits import Ratio
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.counting_engine import CountingEngine
 from tests.fakes.pools import fake_pool

@@ -8,9 +8,9 @@ import pytest
 from kvferry.common.protocol.steps import StepMeter, StepTotals
 from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.scheduling.estimates.batch import BatchReport
 from kvferry.types import Role
 from tests.router.scheduling.pooled import create_pool
 

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from kvferry.router.api.sse import Batch, BlockReader, is_normal, normalize
 from kvferry.router.backends.proxy.endings import has_last_event
+from kvferry.router.payloads.sse import Batch, BlockReader, is_normal, normalize
 from tests.fakes import sse
 
 FRAGMENTS = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from kvferry.router.scheduling.estimates.fits import FADE_SECONDS, LinearFit
+from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit
 
 Timing = tuple[Sequence[float], float, float]
 """The features of some similar steps, the seconds that each took, and their number."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvferry.router.scheduling.estimates.fits import Samples
+from kvferry.router.estimates.fits import Samples
 
 __all__ = ["Stream", "Streams", "predict_end"]
 

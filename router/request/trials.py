@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from kvferry.common.waiting import wait_for_event
+from kvferry.router.admission.peers import Peers
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.separation import Separation, separate
-from kvferry.router.shared.peers import Peers
 
 MAX_WAIT_SECONDS = 10.0
 """How long after a crash its suspects wait for their turns. Most crashes are no request's fault, and streams pause meanwhile."""

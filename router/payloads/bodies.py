@@ -13,9 +13,9 @@ import msgspec
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router import native
-from kvferry.router.api import sse
-from kvferry.router.api.spliced import Outgoing, Piece, Spliced
-from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
+from kvferry.router.payloads import sse
+from kvferry.router.payloads.raw import PROMPT_FIELDS, Raw, RawReader
+from kvferry.router.payloads.spliced import Outgoing, Piece, Spliced
 
 __all__ = [
     "MAX_PARSED_BYTES",

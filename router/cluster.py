@@ -33,7 +33,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admission.gate import Gate
-from kvferry.router.backends.base import Backend
+from kvferry.router.admission.peers import Peers
 from kvferry.router.fleet.blame import may_be_lag
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.coverage import assess_models
@@ -44,20 +44,21 @@ from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 from kvferry.router.fleet.registry import PairState, Registry
-from kvferry.router.fleet.trials import Trials
+from kvferry.router.fleet.suspensions import Suspensions
 from kvferry.router.links.health import LinkHealth
+from kvferry.router.request.backend import Backend
 from kvferry.router.request.evidence import Evidence
+from kvferry.router.request.trials import Trials
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.ranks import RankHistory
 from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.router.scheduling.sharing import FlightExchange
 from kvferry.router.shared.cipher import Cipher
 from kvferry.router.shared.crash_records import CrashRecords
 from kvferry.router.shared.erased import ErasedTenants
-from kvferry.router.shared.flights import FlightExchange, open_stream
-from kvferry.router.shared.peers import Peers
 from kvferry.router.shared.state import SharedState
 from kvferry.router.shared.stores import open_store
-from kvferry.router.shared.suspensions import Suspensions
+from kvferry.router.shared.streams import open_stream
 
 __all__ = ["Cluster"]
 

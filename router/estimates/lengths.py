@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvferry.router.scheduling.estimates.fits import Ratio
+from kvferry.router.estimates.fits import Ratio
 
 # A second of TPOT costs this many seconds of TTFT, times the square root of the response's length: about 100 at 1,000 tokens.
 # With a constant price, a few short responses would keep prefills off a whole instance. With the length itself, long responses

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from operator import sub
 
 from kvferry.common.protocol.steps import StepTotals
-from kvferry.router.scheduling.estimates.engines import Backlog, Profile, step_features
+from kvferry.router.estimates.engines import Backlog, Profile, step_features
 
 # vLLM's lowest default for --max-num-batched-tokens. Smaller steps may only have had short prompts.
 _MIN_CHUNK_TOKENS = 2048

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from operator import mul
 
 from kvferry.common.protocol.steps import StepTotals
-from kvferry.router.scheduling.estimates.activity import Activity
-from kvferry.router.scheduling.estimates.fits import FADE_SECONDS, LinearFit, Ratio, Samples
-from kvferry.router.scheduling.estimates.lengths import Lengths, Responses
-from kvferry.router.scheduling.estimates.slowdown import RESPONSE_WEIGHT, Timing, fade_slowdown, learn_slowdown
-from kvferry.router.scheduling.estimates.stalls import Streams
+from kvferry.router.estimates.activity import Activity
+from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit, Ratio, Samples
+from kvferry.router.estimates.lengths import Lengths, Responses
+from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Timing, fade_slowdown, learn_slowdown
+from kvferry.router.estimates.stalls import Streams
 
 __all__ = ["Backlog", "Profile", "prefill_features"]
 

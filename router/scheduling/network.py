@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
+from kvferry.router.estimates.fits import Ratio
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.links.health import LinkHealth
-from kvferry.router.scheduling.estimates.fits import Ratio
 
 __all__ = ["Network", "Transfer"]
 

@@ -1,0 +1,5 @@
+"""Online estimates of prefill and decode times. Pure. Read ``engines`` first.
+
+A *profile* is the learned speed of one model, and a *backlog* is the unfinished work of one instance.
+``stalls`` predicts how a local prefill delays decoding, and ``fits`` has the regression.
+"""

@@ -1,5 +1,0 @@
-"""Online estimates of prefill, decode and transfer times. Pure. Read ``engines`` first.
-
-A *profile* is the learned speed of one model, and a *backlog* is the unfinished work of one instance. ``network`` estimates
-transfers, ``stalls`` predicts how a local prefill delays decoding, and ``fits`` has the regression.
-"""
