@@ -62,10 +62,20 @@ class Router:
         self.cluster.cipher.list_secrets = self.authenticator.list_secrets
         self.cluster.catalog.expect(config.expected_models, config.engine.value)
         self.backend = CombinedBackend(self.cluster, config)
-        self._prompts = PromptExchange(self.cluster)
+        self._prompts = PromptExchange(
+            cipher=self.cluster.cipher, clock=self.cluster.clock, directory=self.cluster.directory, shared=self.cluster.shared
+        )
         self.backend.vllm.misses.history = self._prompts.history
         self.backend.sglang.misses.history = self._prompts.history
-        self._admission = Admission(config, self.cluster)
+        self._admission = Admission(
+            config,
+            catalog=self.cluster.catalog,
+            clock=self.cluster.clock,
+            gate=self.cluster.gate,
+            ids=self.cluster.ids,
+            metrics=self.cluster.metrics,
+            registry=self.cluster.registry,
+        )
         self.admin = AdminService(config, self._admission, self.backend, self.authenticator.get_audit_key)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.choose_stop_seconds()
@@ -80,7 +90,10 @@ class Router:
         self.application.on_response_prepare.append(echo_request_id)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
-        self._adapter_routes = [AdapterRoutes(self.backend.vllm), AdapterRoutes(self.backend.sglang)]
+        self._adapter_routes = [
+            AdapterRoutes(each, catalog=self.cluster.catalog, peers=self.cluster.peers, registry=self.cluster.registry)
+            for each in (self.backend.vllm, self.backend.sglang)
+        ]
         for routes in self._adapter_routes:
             self.application.add_routes(routes.create_routes())
         self.application.add_routes(

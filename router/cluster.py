@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from functools import partial
 from random import Random
 from typing import Any, TypeVar
@@ -48,6 +48,7 @@ from kvferry.router.fleet.suspensions import Suspensions
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.backend import Backend
 from kvferry.router.request.evidence import Evidence
+from kvferry.router.request.factory import DriverFactory
 from kvferry.router.request.trials import Trials
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.ranks import RankHistory
@@ -85,6 +86,8 @@ _STALL_LOG_INTERVAL_SECONDS = 10.0
 class Cluster:
     """The state and connections that all requests of a router share.
 
+    Only the constructors that wire the process take a cluster. They give each component the parts that it uses.
+
     Attributes:
         running: Tells how much of the time on ``clock`` the router itself has lost.
         stall_listeners: One callback per running request, called with the name of a hung instance and the error.
@@ -118,7 +121,6 @@ class Cluster:
         self.catalog = Catalog(self.shared, self.registry)
         self.suspensions = Suspensions(self.shared, self.registry)
         self.shared.subscribers.append(lambda: self.suspensions.apply(clock.now()))
-        self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
         self._listings: Listings | None = None  # None until the directory is first polled.
         self._listed_at = clock.now()
@@ -130,6 +132,23 @@ class Cluster:
         self._logged_stall_at = -math.inf
         self.ids = IdSource()
         self.rng = Random()
+        self.drivers = DriverFactory(
+            acquire=self.acquire,
+            clock=self.clock,
+            count_handoff=self.count_handoff,
+            crash_records=self.crash_records,
+            evidence=self.evidence,
+            gate=self.gate,
+            metrics=self.metrics,
+            peers=self.peers,
+            registry=self.registry,
+            rng=self.rng,
+            running=self.running,
+            scheduler=self.scheduler,
+            spawn=self.spawn,
+            trials=self.trials,
+        )
+        self.stall_listeners = self.drivers.stall_listeners
         metrics.gauge("directory_up").set_function(lambda: self.directory_error is None)
 
     async def run(self, backend: Backend) -> None:
@@ -141,7 +160,7 @@ class Cluster:
             if stream := open_stream(self.directory):
                 _ = tasks.create_task(self.flights.run(stream))
             if link := getattr(self.directory, "link", None):
-                _ = tasks.create_task(self.shared.faults.run(link, lambda: self.directory_error))
+                _ = tasks.create_task(self.shared.faults.run(link, self.get_directory_error))
             await self._keep_probing(backend, tasks)
 
     @restarting("health checks")
@@ -236,6 +255,9 @@ class Cluster:
             return
         what = f"no instance of model {model[:200]!r} is known yet"
         raise NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=_SEE_READY)
+
+    def get_directory_error(self) -> KvferryError | None:
+        return self.directory_error
 
     def is_own_fault(self, error: KvferryError, started: float) -> bool:
         """Return whether a stall of the router explains the failure of a call that began at ``started``."""

@@ -751,6 +751,8 @@ RENAMED_MEMBERS: dict[str, _Members] = {
     "kvferry.router.backends.proxy.request": {
         "ProxyRequest": {"journal": "recording.journal", "trail": "recording.trail", "transcript": "recording.transcript"},
     },
+    "kvferry.router.backends.proxy.backend": {"ProxyBackend": {"cluster": "_cluster"}},
+    "kvferry.router.backends.reference.backend": {"ReferenceBackend": {"cluster": "_cluster"}},
     "kvferry.router.request.run": {
         "Run": {
             "cached_tokens": "stats.cached_tokens",
@@ -812,6 +814,28 @@ RENAMED_MEMBERS: dict[str, _Members] = {
     },
 }
 
+# Constructors and functions that took the router's whole ``cluster``, with the position of that parameter. They now take its
+# attributes as keyword-only parameters of the same names.
+_CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
+    "kvferry.router.admin.findings": {"Findings": 0},
+    "kvferry.router.admin.health": {"HealthTracker": 0},
+    "kvferry.router.admin.link_reports": {"create_link_monitor": 1},
+    "kvferry.router.admin.overview": {"describe_cluster": 0},
+    "kvferry.router.api.exchange": {"Admission": 1},
+    "kvferry.router.audit.sampling": {"ContinuousAudit": 1},
+    "kvferry.router.backends.proxy.miss_tracking": {"MissLedger": 0},
+    "kvferry.router.backends.proxy.monitor": {"ProxyMonitor": 2},
+    "kvferry.router.backends.proxy.prefixes.finder": {"PrefixFinder": 0},
+    "kvferry.router.backends.proxy.ranks": {"RankAssignment": 0},
+    "kvferry.router.backends.proxy.resume.moves": {"Mover": 0},
+    "kvferry.router.backends.reference.request": {"ReferenceRequest": 1},
+    "kvferry.router.backends.sglang.monitor": {"Monitor": 2},
+    "kvferry.router.backends.vllm.monitor": {"Monitor": 2},
+    "kvferry.router.backends.vllm.prefetch": {"Prefetcher": 0},
+    "kvferry.router.request.request_failures": {"RequestFailures": 0},
+    "kvferry.router.request.run": {"Run": 2},
+}
+
 
 class AliasFinder(MetaPathFinder):
     """Import hook that resolves old paths, given tables in the format of the three above.
@@ -833,6 +857,7 @@ class AliasFinder(MetaPathFinder):
         """Return the spec for a path that the tables affect, or None to leave it to the standard finders."""
         names = self._names.get(fullname, {})
         members = self._members.get(fullname, {})
+        is_extended = bool(names or members) or fullname in _CLUSTER_POSITIONS
         is_parent = fullname in self._parents
         new_name = self._resolve(fullname)
         if new_name is not None:
@@ -841,8 +866,8 @@ class AliasFinder(MetaPathFinder):
                 loader = _AliasLoader(new_name, children | names, proxy=is_parent)
                 is_package = is_parent or moved.submodule_search_locations is not None
                 return ModuleSpec(fullname, loader, origin=moved.origin, is_package=is_package)
-        elif (names or members or is_parent) and (existing := PathFinder.find_spec(fullname, path)) is not None:
-            if not (names or members):
+        elif (is_extended or is_parent) and (existing := PathFinder.find_spec(fullname, path)) is not None:
+            if not is_extended:
                 return None
             if existing.origin is not None:  # A directory that holds only a stale __pycache__ has no origin.
                 existing.loader = _ExtendingLoader(fullname, existing.origin, names, members)
@@ -906,6 +931,10 @@ class _ExtendingLoader(SourceFileLoader):
             for old, new in members.items():
                 member, _, parameter = old.removesuffix(")").partition("(")
                 setattr(cls, member, _accept_keyword(getattr(cls, member), parameter, new) if parameter else _forward_member(new))
+        for name, position in _CLUSTER_POSITIONS.get(self.name, {}).items():
+            from kvferry._released.whole_cluster import accept_cluster  # It imports inspect, which is slow to load.
+
+            accept_cluster(module, name, position)
 
 
 def _forward_member(path: str) -> property:

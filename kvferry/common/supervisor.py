@@ -19,10 +19,10 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from kvferry.common.backoff import double_delay
 
@@ -34,6 +34,13 @@ RECOVERY_SECONDS = 60.0
 """A loop is shown as failing until it has had no error for this long."""
 _MIN_PAUSE_SECONDS = 0.1
 _MAX_PAUSE_SECONDS = 10.0
+
+_T = TypeVar("_T")
+
+
+class Spawn(Protocol):
+    def __call__(self, work: Coroutine[Any, Any, _T], /) -> asyncio.Future[_T]:
+        """Run short-lived work that outlives its caller, and report an unexpected error in it."""
 
 
 @dataclass(slots=True)

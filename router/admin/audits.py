@@ -132,14 +132,14 @@ class _Call:
         mark = auditor.create_mark(self._action, pair, name_ranks(*self._targets))
         backend = auditor.find_backend(pair.prefill.name) if pair else _find_serving(auditor, self._request.model)
         request = create_request(backend, body, mark)
-        started = backend.cluster.clock.now()
+        started = backend.clock.now()
         max_seconds = self._request.abort_after_seconds or None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max_seconds), contextlib.aclosing(request.run.pieces()) as outputs:
                 answer = b"".join([each async for each in outputs])
             if "return_token_ids" in body:
                 response.output_token_ids.extend(_read_output(answer))
-        response.seconds = backend.cluster.clock.now() - started
+        response.seconds = backend.clock.now() - started
         served = await auditor.collect(request, mark)
         if report := request.run.stats.report:
             response.path = report.path.value
@@ -168,7 +168,7 @@ def _find_target(auditor: Auditor, wanted: pb.AuditedInstance, model: str) -> Ta
 
 
 def _is_listed(backend: ProxyBackend[Any], monitor: Any) -> bool:
-    return monitor.client.name in backend.cluster.registry.records
+    return monitor.client.name in backend.registry.records
 
 
 def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
@@ -222,7 +222,7 @@ async def _describe(auditor: Auditor, target: Target) -> pb.EngineDescription:
     instance = target.monitor.instance
     backend = auditor.find_backend(instance.name)
     description = pb.EngineDescription(**asdict(engine), num_dp_ranks=len(target.monitor.rank_loads))
-    for record in backend.cluster.registry.records.values():
+    for record in backend.registry.records.values():
         if record.is_ready and can_hand_off(Pair(instance, record.instance)):
             description.partners.append(record.instance.label)
         for each in record.features_off if record.instance.name == instance.name else ():
@@ -236,7 +236,7 @@ async def _describe(auditor: Auditor, target: Target) -> pb.EngineDescription:
 
 def _find_serving(auditor: Auditor, model: str) -> ProxyBackend[Any]:
     for backend in auditor.backends:
-        if backend.monitors and backend.cluster.registry.serves(backend.resolve_model(model), backend.engine):
+        if backend.monitors and backend.registry.serves(backend.resolve_model(model), backend.engine):
             return backend
     raise NoWorkersError("no vLLM or SGLang decode instance serves the model")
 

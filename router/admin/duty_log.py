@@ -9,12 +9,16 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admission.peers import Peers
 from kvferry.router.api.labels import UNKNOWN_MODEL
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.pools import DutyChange
-from kvferry.router.shared.state import DAY
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.router.shared.state import DAY, SharedState
 from kvferry.types import Role
 
 _MAX_ENTRIES = 4096
@@ -35,23 +39,28 @@ class _Entry(NamedTuple):
 class DutyLog:
     """Each router counts its own changes. Only the oldest one records them, because the others make about the same."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._entries = cluster.shared.add_topic("duties", _Entry, DAY, _MAX_ENTRIES)
+    def __init__(
+        self, *, clock: Clock, metrics: Metrics, peers: Peers, registry: Registry, scheduler: Scheduler, shared: SharedState
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._peers = peers
+        self._registry = registry
+        self._scheduler = scheduler
+        self._entries = shared.add_topic("duties", _Entry, DAY, _MAX_ENTRIES)
         self._last_change: DutyChange | None = None
         self._compared_at = -math.inf
 
     def track(self) -> None:
         """Bring the duties up to date, and take note of their changes."""
-        cluster = self._cluster
-        now = cluster.clock.now()
-        cluster.scheduler.pools.update(now)
+        now = self._clock.now()
+        self._scheduler.pools.update(now)
         changes = self._take_changes()
-        counter = cluster.metrics.counter("duty_changes")
+        counter = self._metrics.counter("duty_changes")
         for change in changes:
-            if change.duty and (record := cluster.registry.records.get(change.name)):
+            if change.duty and (record := self._registry.records.get(change.name)):
                 counter.labels(_get_model(record), change.duty.value).inc()
-        if cluster.peers.is_oldest and (changes or now - self._compared_at >= _COMPARE_SECONDS):
+        if self._peers.is_oldest and (changes or now - self._compared_at >= _COMPARE_SECONDS):
             self._compared_at = now
             for entry in self._list_unrecorded(now):
                 self._entries.put(f"{entry.time}/{entry.instance}", entry)
@@ -72,7 +81,7 @@ class DutyLog:
 
     def _take_changes(self) -> list[DutyChange]:
         """Return the scheduler's changes since the previous call, newest first."""
-        newest_first = reversed(self._cluster.scheduler.pools.changes)
+        newest_first = reversed(self._scheduler.pools.changes)
         changes = list(takewhile(lambda each: each is not self._last_change, newest_first))
         if changes:
             self._last_change = changes[0]
@@ -82,9 +91,9 @@ class DutyLog:
         """Yield the entries that make the history end with the present duties, whichever router has written it so far."""
         unix_now = time.time()
         latest = {each.instance: each for each in sorted(self._entries.read().values())}
-        reasons = {each.name: each.reason for each in self._cluster.scheduler.pools.changes}
+        reasons = {each.name: each.reason for each in self._scheduler.pools.changes}
         # An instance that restarts may briefly have two records. The one with a duty counts.
-        flexible = [each for each in self._cluster.registry.records.values() if each.instance.role is Role.BOTH]
+        flexible = [each for each in self._registry.records.values() if each.instance.role is Role.BOTH]
         records = {each.instance.label: each for each in sorted(flexible, key=lambda each: each.duty is not None)}
         for label, record in records.items():
             last = latest.get(label)

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from kvferry.clock import Clock
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport
 from kvferry.common.supervisor import restarting
@@ -24,10 +25,10 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.node_metrics import NodeMetrics
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.features import PROBE_HEADERS, Observation, list_features_off
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.registry import Registry
 
 log = logging.getLogger(__name__)
 
@@ -53,9 +54,10 @@ class _Schedule:
 class FeatureTracker:
     """Keeps ``features_off`` current in the records of the instances that are ready."""
 
-    def __init__(self, cluster: Cluster, backends: Sequence[ProxyBackend[Any]], events: EventLog) -> None:
+    def __init__(self, backends: Sequence[ProxyBackend[Any]], events: EventLog, *, clock: Clock, registry: Registry) -> None:
         self.requires_audits = True  # Whether an instance that cannot take part in the continuous audit is a fault.
-        self._cluster = cluster
+        self._clock = clock
+        self._registry = registry
         self._backends = backends
         self._events = events
         self._schedules = WeakKeyDictionary[ProxyMonitor, _Schedule]()
@@ -70,13 +72,13 @@ class FeatureTracker:
                 await asyncio.sleep(_TICK_SECONDS * self._get_slowdown())
 
     def _get_slowdown(self) -> float:
-        return min(max(1.0, len(self._cluster.registry.records) / _MAX_INSTANCES_AT_FULL_RATE), _MAX_SLOWDOWN)
+        return min(max(1.0, len(self._registry.records) / _MAX_INSTANCES_AT_FULL_RATE), _MAX_SLOWDOWN)
 
     def _start_polls(self, backend: ProxyBackend[Any], tasks: asyncio.TaskGroup) -> None:
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         due = []
         for name, monitor in backend.monitors.items():
-            record = self._cluster.registry.records.get(name)
+            record = self._registry.records.get(name)
             schedule = self._schedules.setdefault(monitor, _Schedule())
             state = (record, monitor.features, monitor.features_left_out, monitor.reset_at, monitor.has_rust_frontend)
             if record is None or not record.is_ready:
@@ -118,7 +120,7 @@ class FeatureTracker:
         record.features_off = features_off
         if report is not None and not all(each.expected for each in report.off):
             schedule = self._schedules[monitor]
-            schedule.due_at = min(schedule.due_at, self._cluster.clock.now() + _FAULT_POLL_SECONDS)
+            schedule.due_at = min(schedule.due_at, self._clock.now() + _FAULT_POLL_SECONDS)
 
 
 def list_feature_warnings(records: Iterable[Record]) -> list[str]:

@@ -21,7 +21,9 @@ from kvferry.router.admin.control.search import find_prefix
 from kvferry.router.admin.events import EventLog
 from kvferry.router.audit.auditor import Audit, Auditor, Finding
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.fleet.suspensions import Suspensions
+from kvferry.router.shared.state import SharedState
 from kvferry.stored import LocateBlocks, LocatedBlocks
 
 __all__ = ["Findings"]
@@ -39,28 +41,32 @@ class Findings:
 
     def __init__(
         self,
-        cluster: Cluster,
         fleet: Fleet,
         auditor: Auditor,
         events: EventLog,
         withdraw: Callable[[str, str], Awaitable[None]] | None = None,
+        *,
+        registry: Registry,
+        shared: SharedState,
+        suspensions: Suspensions,
     ) -> None:
         self._withdraw = withdraw
-        self._cluster = cluster
+        self._registry = registry
+        self._suspensions = suspensions
         self._fleet = fleet
         self._auditor = auditor
         self._events = events
-        self._recent = cluster.shared.add_topic("findings", str, _WARNING_SECONDS, _MAX_WARNINGS)
+        self._recent = shared.add_topic("findings", str, _WARNING_SECONDS, _MAX_WARNINGS)
 
     def list_warnings(self) -> Iterator[str]:
         return (message for _, message in sorted(self._recent.read().items()))
 
     def lift_suspensions(self, label: str) -> int:
         """End the suspensions of one instance's pairs or of all, and return the number of pairs. Raises NotFoundError."""
-        names = {record.instance.label: name for name, record in self._cluster.registry.records.items()}
+        names = {record.instance.label: name for name, record in self._registry.records.items()}
         if label and label not in names:
             raise NotFoundError(f"there is no instance {label!r}", hint="Use a name from ListInstances.", field="instance")
-        num_pairs = self._cluster.suspensions.lift(names.get(label))
+        num_pairs = self._suspensions.lift(names.get(label))
         if num_pairs:
             self._events.add("operation", "info", label, f"lifted the suspension of {format_count(num_pairs, 'pair')}")
         return num_pairs
@@ -87,7 +93,7 @@ class Findings:
         pair = request.run.position.pair
         steps = []
         blames_pair = finding.source == "hand-off" or finding.is_disputed
-        if blames_pair and pair and pair.decode.name in self._cluster.registry.records:
+        if blames_pair and pair and pair.decode.name in self._registry.records:
             error = PeerUnavailableError("an audit found wrong KV", where=Where(Stage.HANDOFF, str(pair)))
             self._auditor.find_backend(pair.decode.name).suspend(pair, error, _SUSPENSION_SECONDS)
             steps.append(f"The pair is suspended for {_SUSPENSION_SECONDS / 60:.0f} minutes.")

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from msgspec import Struct
 
+from kvferry.clock import Clock
 from kvferry.common.redact import redact
+from kvferry.errors import KvferryError
 from kvferry.node import RDMA_REQUIRED, NodeInfo, describe_core_error
 from kvferry.router.admin.events import EventLog
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.refusals import describe_refusal
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 
 __all__ = [
@@ -98,13 +101,23 @@ class _Missing(Struct):
 class HealthTracker:
     """Tracks the instances that take requests. Add a name to ``drained`` if its disappearance is expected."""
 
-    def __init__(self, cluster: Cluster, events: EventLog) -> None:
+    def __init__(
+        self,
+        events: EventLog,
+        *,
+        clock: Clock,
+        get_directory_error: Callable[[], KvferryError | None],
+        registry: Registry,
+        shared: SharedState,
+    ) -> None:
         self.instances: dict[str, Health] = {}
         self.drained: set[str] = set()
-        self._cluster = cluster
+        self._clock = clock
+        self._get_directory_error = get_directory_error
+        self._registry = registry
         self._events = events
         self._is_directory_down = False
-        self._missing = cluster.shared.add_topic("missing", _Missing, _GONE_SECONDS, _MAX_GONE)
+        self._missing = shared.add_topic("missing", _Missing, _GONE_SECONDS, _MAX_GONE)
 
     def list_gone(self) -> list[str]:
         return [name for name, health in self.instances.items() if health.state == "gone"]
@@ -125,7 +138,7 @@ class HealthTracker:
                 self._events.add("instance", severity, name, message, subject=name, state=health.state)
         for name in before.keys() - self.instances.keys():
             self._missing.remove(name)
-        if (is_down := self._cluster.directory_error is not None) != self._is_directory_down:
+        if (is_down := self._get_directory_error() is not None) != self._is_directory_down:
             self._is_directory_down = is_down
             message = "the directory is unreachable" if is_down else "the directory is reachable again"
             self._events.add("directory", "error" if is_down else "info", "", message, subject="the directory", state=message)
@@ -136,7 +149,7 @@ class HealthTracker:
         """Take in the instances that have vanished before this router could see them."""
         for name, missing in self._missing.read().items():
             if name not in self.instances:
-                gone_at = self._cluster.clock.now() + self._missing.get_seconds_left(name) - _GONE_SECONDS
+                gone_at = self._clock.now() + self._missing.get_seconds_left(name) - _GONE_SECONDS
                 self.instances[name] = Health(missing.build_record(), "gone", _GONE_CAUSE, gone_at)
 
     def _share(self, name: str, health: Health) -> None:
@@ -147,8 +160,8 @@ class HealthTracker:
         self._missing.put(name, _Missing(known.name, known.role, known.models[0], known.kv_format.engine, known.standalone))
 
     def _read_registry(self) -> Iterator[tuple[str, Health]]:
-        registry = self._cluster.registry
-        now = self._cluster.clock.now()
+        registry = self._registry
+        now = self._clock.now()
         records = {each.instance.label: each for each in registry.records.values()}
         yield from ((name, _assess(record)) for name, record in records.items())
         missing = self.instances.keys() - records.keys()

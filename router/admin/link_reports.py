@@ -4,23 +4,38 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Callable
 
+from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
+from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.events import EventLog
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.sharing import IncidentSharing
 from kvferry.router.links.tracker import LinkTracker
+from kvferry.router.shared.state import SharedState
 
 __all__ = ["create_link_monitor", "export_link_metrics"]
 
 log = logging.getLogger(__name__)
 
 
-def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog) -> LinkMonitor:
+def create_link_monitor(
+    config: RouterConfig,
+    events: EventLog,
+    *,
+    channels: Channels,
+    clock: Clock,
+    metrics: Metrics,
+    registry: Registry,
+    set_link_health: Callable[[LinkHealth], None],
+    shared: SharedState,
+) -> LinkMonitor:
     def publish(incident: Incident) -> None:
         message = f"{incident.summary} ({incident.resolution})" if incident.resolution else incident.summary
         end = incident.culprit.sender or incident.culprit.receiver
@@ -31,13 +46,13 @@ def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog
             log.info("link incident closed: %s", shown(id=incident.id, summary=message))
         else:
             log.warning("link incident: %s", shown(id=incident.id, summary=message, evidence=" | ".join(incident.evidence)))
-            cluster.metrics.counter("link_incidents").labels(incident.culprit.scope.value, incident.cause).inc()
+            metrics.counter("link_incidents").labels(incident.culprit.scope.value, incident.cause).inc()
 
     tracker = LinkTracker(config.link_probe_interval, steers=config.link_steering)
-    sharing = IncidentSharing(cluster.shared, tracker.incidents)
-    monitor = LinkMonitor(tracker, cluster.registry.nodes, cluster.channels, cluster.clock)
+    sharing = IncidentSharing(shared, tracker.incidents)
+    monitor = LinkMonitor(tracker, registry.nodes, channels, clock)
     monitor.on_incident = publish
-    monitor.on_health = cluster.set_link_health
+    monitor.on_health = set_link_health
     return monitor
 
 

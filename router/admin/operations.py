@@ -9,8 +9,8 @@ from msgspec import Struct
 from kvferry.errors import NotFoundError, Reason
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
-from kvferry.router.cluster import Cluster
-from kvferry.router.shared.state import DAY
+from kvferry.router.admission.peers import Peers
+from kvferry.router.shared.state import DAY, SharedState
 
 _MAX_OPERATIONS = 1000
 
@@ -23,9 +23,9 @@ class _Entry(Struct):
 class OperationLog:
     """``on_foreign_end`` gets each operation that another router has finished."""
 
-    def __init__(self, cluster: Cluster, on_foreign_end: Callable[[pb.Operation], None]) -> None:
-        self._shared = cluster.shared
-        self._peers = cluster.peers
+    def __init__(self, on_foreign_end: Callable[[pb.Operation], None], *, peers: Peers, shared: SharedState) -> None:
+        self._shared = shared
+        self._peers = peers
         self._on_foreign_end = on_foreign_end
         self._running: dict[str, pb.Operation] = {}
         self._topic = self._shared.add_topic("operations", _Entry, 30 * DAY, _MAX_OPERATIONS)

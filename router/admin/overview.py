@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
+from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member, list_pools
@@ -15,10 +16,12 @@ from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.direct_savings import suggest_direct_path
 from kvferry.router.admin.health import Health, describe_rejected_key, describe_state, get_severity, list_node_warnings
 from kvferry.router.admin.views import explain_readiness, is_whole
+from kvferry.router.admission.peers import Peers
 from kvferry.router.admission.pressure import Work
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.coverage import assess_models
+from kvferry.router.fleet.loading import Loading
 from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import SharedState
 from kvferry.types import is_probe
 
 __all__ = ["describe_cluster", "describe_instances"]
@@ -74,16 +77,19 @@ def describe_instances(
 
 
 def describe_cluster(
-    cluster: Cluster,
     members: Sequence[Member],
     health: Mapping[str, Health],
     notices: Iterable[str],
     described: Sequence[pb.Instance] = (),
+    *,
+    get_directory_error: Callable[[], KvferryError | None],
+    loading: Loading,
+    peers: Peers,
+    registry: Registry,
+    shared: SharedState,
 ) -> pb.GetClusterResponse:
     """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
-    registry = cluster.registry
     instances = describe_instances(members, health, with_gone=True, described=described)
-    loading = cluster.loading
     models = assess_models(registry)
     links = _describe_links(registry, members, {each.name: each for each in instances})
     problems = [
@@ -93,10 +99,10 @@ def describe_cluster(
     ]
     rejecting = (each for each in registry.records.values() if each.rejects_key)
     problems += [("error", each.instance.label, describe_rejected_key(each)) for each in rejecting]
-    if cluster.directory_error:
-        problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
-    problems += [("warning", "", text) for text in cluster.shared.faults.warnings]
-    problems += [("warning", "", text) for text in cluster.peers.list_loop_warnings()]
+    if error := get_directory_error():
+        problems.append(("error", "", f"The directory is unreachable: {redact(str(error))}"))
+    problems += [("warning", "", text) for text in shared.faults.warnings]
+    problems += [("warning", "", text) for text in peers.list_loop_warnings()]
     problems += [("warning", "", text) for text in registry.stalled_links.list_warnings()]
     is_loading = any(each.name in loading.names and each.state != "ready" for each in instances)
     is_first_start = is_loading and not any(map(loading.was_paired, models))

@@ -11,6 +11,7 @@ import contextlib
 import secrets
 from collections.abc import Sequence
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.common.protocol.sketches import Outcome
 from kvferry.common.redact import redact
@@ -26,6 +27,7 @@ from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.fleet.instances import REFERENCE, Instance, Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import PROBE_PREFIX
 
 _SUPPORTED_FIELDS = ("instances", "token_ids", "model", "tenant", "abort_after_seconds", "report_coverage")
@@ -35,10 +37,11 @@ _MIN_DTYPE_BYTES = 4
 class ReferenceChecks:
     """Keeps no state between calls."""
 
-    def __init__(self, backend: ReferenceBackend, tokenizers: Tokenizers) -> None:
+    def __init__(self, backend: ReferenceBackend, tokenizers: Tokenizers, *, clock: Clock, registry: Registry) -> None:
         self._backend = backend
         self._tokenizers = tokenizers
-        self._cluster = backend.cluster
+        self._clock = clock
+        self._registry = registry
 
     def serves(self, request: pb.AuditPromptRequest) -> bool:
         """Return whether the request names instances, and all of them run the reference engine."""
@@ -71,7 +74,7 @@ class ReferenceChecks:
         return response
 
     def _list_instances(self) -> dict[str, Instance]:
-        instances = (record.instance for record in self._cluster.registry.records.values())
+        instances = (record.instance for record in self._registry.records.values())
         return {each.label: each for each in instances if each.kv_format.engine == REFERENCE}
 
     async def _describe(self, instance: Instance) -> pb.EngineDescription:
@@ -84,15 +87,15 @@ class ReferenceChecks:
             num_dp_ranks=1,
             details={"dtype": worker.layout.dtype.value},
         )
-        for record in self._cluster.registry.records.values():
+        for record in self._registry.records.values():
             if record.is_ready and can_hand_off(Pair(instance, record.instance)):
                 description.partners.append(record.instance.label)
         return description
 
     async def _compare(self, pair: Pair, prompt: Sequence[int], namespace: Namespace, response: pb.AuditPromptResponse) -> None:
-        started = self._cluster.clock.now()
+        started = self._clock.now()
         output, report = await self._generate(pair, prompt, namespace, num_tokens=2)
-        response.seconds = self._cluster.clock.now() - started
+        response.seconds = self._clock.now() - started
         if report is None or len(output) < 2:
             response.reason = "the request ended without a hand-off"
             return
@@ -117,7 +120,7 @@ class ReferenceChecks:
     async def _generate(
         self, pair: Pair, prompt: Sequence[int], namespace: Namespace, *, num_tokens: int
     ) -> tuple[list[Token], HandoffReport | None]:
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         # Sidecars keep no statistics of probes. The hand-off is not one, because they must treat it like a client's.
         prefix = PROBE_PREFIX if namespace.startswith(PROBE_PREFIX) else "verify-"
         job = Job(

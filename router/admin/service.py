@@ -110,45 +110,116 @@ class AdminService:
         backend: CombinedBackend,
         get_audit_key: Callable[[], str] = lambda: "",
     ) -> None:
-        cluster = self._cluster = admission.cluster
+        cluster = backend.cluster
+        self._clock = cluster.clock
+        self._get_directory_error = cluster.get_directory_error
+        self._loading = cluster.loading
+        self._metrics = cluster.metrics
+        self._peers = cluster.peers
+        self._registry = cluster.registry
+        self._scheduler = cluster.scheduler
+        self._shared = cluster.shared
         self.grpc_address = ""
         self.events = EventLog(cluster.shared)
-        self.links = create_link_monitor(config, cluster, self.events)
+        self.links = create_link_monitor(
+            config,
+            self.events,
+            channels=cluster.channels,
+            clock=cluster.clock,
+            metrics=cluster.metrics,
+            registry=cluster.registry,
+            set_link_health=cluster.set_link_health,
+            shared=cluster.shared,
+        )
         self.fleet = Fleet(
             cluster.channels,
             lambda: {node.address.node: node.control for node in cluster.registry.nodes()},
             backend.tokenize,
             backend.list_engine_caches,
         )
-        self.features = FeatureTracker(cluster, (backend.vllm, backend.sglang), self.events)
+        self.features = FeatureTracker(
+            (backend.vllm, backend.sglang), self.events, clock=cluster.clock, registry=cluster.registry
+        )
         self.features.requires_audits = not is_unset(config.audit_rate)
         self._auditor = Auditor((backend.vllm, backend.sglang), get_audit_key)
-        self._reference_checks = ReferenceChecks(backend.reference, backend.tokenizers)
+        self._reference_checks = ReferenceChecks(
+            backend.reference, backend.tokenizers, clock=cluster.clock, registry=cluster.registry
+        )
         self._plane = ControlPlane(self.fleet, self._record_operation)
-        self.withdrawer = Withdrawer(cluster, (backend.vllm, backend.sglang), self._plane)
+        self.withdrawer = Withdrawer(
+            (backend.vllm, backend.sglang), self._plane, clock=cluster.clock, registry=cluster.registry, rng=cluster.rng
+        )
         backend.vllm.withdrawals.get_audit_key = get_audit_key
         backend.sglang.withdrawals.get_audit_key = get_audit_key
-        self._findings = Findings(cluster, self.fleet, self._auditor, self.events, self.withdrawer.withdraw)
+        self._findings = Findings(
+            self.fleet,
+            self._auditor,
+            self.events,
+            self.withdrawer.withdraw,
+            registry=cluster.registry,
+            shared=cluster.shared,
+            suspensions=cluster.suspensions,
+        )
         self.continuous_audit: ContinuousAudit | None = None
         if audit_rate := choose_rate(config.audit_rate, os.environ):
             self._auditor.require_key()
-            self.continuous_audit = ContinuousAudit(audit_rate, cluster, self._auditor, self._findings.act)
+            self.continuous_audit = ContinuousAudit(
+                audit_rate,
+                self._auditor,
+                self._findings.act,
+                gate=cluster.gate,
+                metrics=cluster.metrics,
+                registry=cluster.registry,
+            )
             backend.vllm.sampler = backend.sglang.sampler = self.continuous_audit
         self._config = config
         self._admission = admission
         self._vllm_monitors = backend.vllm.monitors
         self._sglang_monitors = backend.sglang.monitors
         self._adapter_keepers = backend.vllm.adapters, backend.sglang.adapters
-        self._health = HealthTracker(cluster, self.events)
+        self._health = HealthTracker(
+            self.events,
+            clock=cluster.clock,
+            get_directory_error=cluster.get_directory_error,
+            registry=cluster.registry,
+            shared=cluster.shared,
+        )
         self.fleet.list_departed = self._health.list_gone
         self.fleet.fetch_weight_salts = backend.vllm.fetch_weight_salts
         self._requests = RequestLog(cluster.shared, cluster.erased)
-        self._operations = OperationLog(cluster, self._apply_operation)
+        self._operations = OperationLog(self._apply_operation, peers=cluster.peers, shared=cluster.shared)
         self._series = TimeSeries(time.time(), cluster.shared)
-        self.traffic = Traffic(cluster, admission.accounting, self._series)
-        self.record_eraser = RecordEraser(cluster, lambda: self.traffic.has_tenants() or self._requests.has_tenants())
+        self.traffic = Traffic(
+            admission.accounting,
+            self._series,
+            clock=cluster.clock,
+            erased=cluster.erased,
+            gate=cluster.gate,
+            metrics=cluster.metrics,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            scheduler=cluster.scheduler,
+            shared=cluster.shared,
+        )
+        self.record_eraser = RecordEraser(
+            lambda: self.traffic.has_tenants() or self._requests.has_tenants(),
+            channels=cluster.channels,
+            clock=cluster.clock,
+            directory=cluster.directory,
+            erased=cluster.erased,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            shared=cluster.shared,
+        )
         self.fleet.erase_records = self.record_eraser.erase
-        self._duties = DutyLog(cluster)
+        self._duties = DutyLog(
+            clock=cluster.clock,
+            metrics=cluster.metrics,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            scheduler=cluster.scheduler,
+            shared=cluster.shared,
+        )
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics, cluster.shared)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
@@ -189,7 +260,7 @@ class AdminService:
 
     def update_gauges(self) -> None:
         self.traffic.update_gauges()
-        export_split_metrics(self._list_splits(), self._cluster.metrics)
+        export_split_metrics(self._list_splits(), self._metrics)
 
     def update_savings(self, members: list[Member]) -> None:
         """Add up what all instances have reported, and have their engines' counters read again for the next call."""
@@ -255,7 +326,7 @@ class AdminService:
             case _:
                 response = await self._plane.call(method, request, caller)
         if method in (*ACTIONS, "WithdrawInstance"):  # The caller's next call may reach another router.
-            await self._cluster.shared.sync_now()
+            await self._shared.sync_now()
         if not is_admin:
             conceal(response)
         if isinstance(response, pb.ExplainRequestResponse):  # Only now, or they would betray a concealed cause.
@@ -268,7 +339,7 @@ class AdminService:
         if not request_id.strip():
             return None
         find = partial(self._requests.find, request_id.strip())
-        await self._cluster.shared.wait_for(find)
+        await self._shared.wait_for(find)
         return find()
 
     async def _locate_prefix(self, request: pb.LocatePrefixRequest, caller: str) -> Message:
@@ -284,7 +355,7 @@ class AdminService:
         return found
 
     async def _lift_suspensions(self, instance: str, caller: str) -> pb.LiftSuspensionsResponse:
-        await self._cluster.shared.sync_now()
+        await self._shared.sync_now()
         was_withdrawn = self.withdrawer.lift(instance)
         try:
             num_pairs = self._findings.lift_suspensions(instance)
@@ -293,7 +364,7 @@ class AdminService:
                 raise
             num_pairs = 0
         audit.info("%s", shown(did="lift_suspensions", by=caller, instance=instance or None, pairs=num_pairs))
-        await self._cluster.shared.sync_now()
+        await self._shared.sync_now()
         return pb.LiftSuspensionsResponse(num_pairs=num_pairs, was_withdrawn=was_withdrawn or None)
 
     def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
@@ -312,19 +383,29 @@ class AdminService:
         members = await self.fleet.select()
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
         incidents = (each.summary for each in self.links.tracker.incidents.list_open())
-        reloads = (f"The router's {failure}" for failure in self._cluster.metrics.list_reload_failures())
+        reloads = (f"The router's {failure}" for failure in self._metrics.list_reload_failures())
         exposures = list_warnings(addresses)
         expiries = list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures
-        features = list_feature_warnings(self._cluster.registry.records.values())
+        features = list_feature_warnings(self._registry.records.values())
         notices = (*self.withdrawer.list_warnings(), *self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
         described = await overview.describe_members(members)
-        response = overview.describe_cluster(self._cluster, members, self._health.instances, notices, described)
+        response = overview.describe_cluster(
+            members,
+            self._health.instances,
+            notices,
+            described,
+            get_directory_error=self._get_directory_error,
+            loading=self._loading,
+            peers=self._peers,
+            registry=self._registry,
+            shared=self._shared,
+        )
         response.warnings.extend(self.traffic.list_warnings())
         response.warnings.extend(list_split_warnings(self._list_splits()))
-        pools = self._cluster.scheduler.pools.pools
-        response.warnings.extend(list_speed_warnings(pools, self._cluster.clock.now()))
+        pools = self._scheduler.pools.pools
+        response.warnings.extend(list_speed_warnings(pools, self._clock.now()))
         monitors = {**self._vllm_monitors, **self._sglang_monitors}
         response.warnings.extend(list_setting_warnings(pools, monitors))
         self._collect_misses()
@@ -334,7 +415,7 @@ class AdminService:
         response.warnings.sort(key=lambda each: (each.severity != "error", not each.affects_clients))
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)
-        response.num_requests_running = self._cluster.peers.count_requests()
+        response.num_requests_running = self._peers.count_requests()
         response.refresh_seconds = self.fleet.get_refresh_seconds()
         return response
 
@@ -342,7 +423,7 @@ class AdminService:
         self._track_health()
         members = await self.fleet.select(request.instance)
         response = pb.ListInstancesResponse()
-        others = self._cluster.peers.sum_work()
+        others = self._peers.sum_work()
         described = await overview.describe_members(members)
         instances = overview.describe_instances(
             members, self._health.instances, with_gone=not request.instance, described=described, others=others
@@ -363,10 +444,10 @@ class AdminService:
 
     def _list_splits(self) -> list[pb.PoolSplit]:
         self._duties.track()
-        return describe_splits(self._cluster.scheduler.pools.pools, self._config.tpot_objective)
+        return describe_splits(self._scheduler.pools.pools, self._config.tpot_objective)
 
     def _track_slow_paths(self) -> None:
-        self._series.add_slow_paths(self._slow_paths.take_new(with_instances=self._cluster.peers.is_oldest), time.time())
+        self._series.add_slow_paths(self._slow_paths.take_new(with_instances=self._peers.is_oldest), time.time())
 
     def _track_health(self) -> None:
         if self._config.engine_api_key_file:
@@ -377,7 +458,7 @@ class AdminService:
     def _track_engine_key(self) -> None:
         """Mark the vLLM instances that reject the router's key. Unlike SGLang's, their health checks still pass."""
         for name, monitor in self._vllm_monitors.items():
-            if (record := self._cluster.registry.records.get(name)) and record.rejects_key != monitor.requires_key:
+            if (record := self._registry.records.get(name)) and record.rejects_key != monitor.requires_key:
                 record.rejects_key = monitor.requires_key
                 self._replies.clear()
                 if record.rejects_key:
@@ -389,7 +470,7 @@ class AdminService:
 
     def _record_request(self, exchange: Exchange, endpoint: str) -> None:
         if endpoint not in _UNLOGGED_ENDPOINTS:
-            request = FinishedRequest.from_exchange(exchange, endpoint, self._cluster.clock.now())
+            request = FinishedRequest.from_exchange(exchange, endpoint, self._clock.now())
             is_erased = self._requests.is_erased(request)
             if not is_erased:
                 self._requests.add(request)

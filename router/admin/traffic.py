@@ -6,6 +6,8 @@ import time
 from collections import defaultdict
 from typing import NamedTuple
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.client_health import (
     EARLIER_ROUTER,
@@ -17,11 +19,15 @@ from kvferry.router.admin.client_health import (
 )
 from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import ErrorCause, TimeSeries
+from kvferry.router.admission.gate import Gate
+from kvferry.router.admission.peers import Peers
 from kvferry.router.admission.pressure import Pressure, measure_pressure
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account, find_base_model
-from kvferry.router.cluster import Cluster
-from kvferry.router.shared.state import HOUR
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.router.shared.erased import ErasedTenants
+from kvferry.router.shared.state import HOUR, SharedState
 
 _QUEUE_REPORT_SECONDS = 5.0
 _MAX_ENTRIES = 1024
@@ -43,18 +49,38 @@ class _Example(NamedTuple):
 class Traffic:
     """Adds the present state to the time series. Call :meth:`track` about every second."""
 
-    def __init__(self, cluster: Cluster, accounting: Accounting, series: TimeSeries) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        accounting: Accounting,
+        series: TimeSeries,
+        *,
+        clock: Clock,
+        erased: ErasedTenants,
+        gate: Gate,
+        metrics: Metrics,
+        peers: Peers,
+        registry: Registry,
+        scheduler: Scheduler,
+        shared: SharedState,
+    ) -> None:
+        self._clock = clock
+        self._erased = erased
+        self._gate = gate
+        self._metrics = metrics
+        self._peers = peers
+        self._registry = registry
+        self._scheduler = scheduler
+        self._shared = shared
         self._accounting = accounting
         self._series = series
-        self._queues = cluster.shared.add_topic("queues", dict[Account, Queue], _QUEUE_REPORT_SECONDS, _MAX_ENTRIES)  # By router.
-        self._examples = cluster.shared.add_topic("failures", _Example, _EXAMPLE_SECONDS, _MAX_ENTRIES)
-        self._tenant_names = cluster.shared.add_topic("tenant-names", str, _NAME_SECONDS, _MAX_ENTRIES)  # By label.
+        self._queues = shared.add_topic("queues", dict[Account, Queue], _QUEUE_REPORT_SECONDS, _MAX_ENTRIES)  # By router.
+        self._examples = shared.add_topic("failures", _Example, _EXAMPLE_SECONDS, _MAX_ENTRIES)
+        self._tenant_names = shared.add_topic("tenant-names", str, _NAME_SECONDS, _MAX_ENTRIES)  # By label.
         self._own_queues: dict[Account, Queue] = {}
         self._busy_since: dict[str, float] = {}
-        self._tracked_at = cluster.clock.now()
-        cluster.erased.filter_topic(self._tenant_names, self._filter_name)
-        cluster.erased.filter_topic(self._examples, self._filter_example)
+        self._tracked_at = clock.now()
+        erased.filter_topic(self._tenant_names, self._filter_name)
+        erased.filter_topic(self._examples, self._filter_example)
 
     def has_tenants(self) -> bool:
         return any(self._tenant_names.read().values())
@@ -72,7 +98,7 @@ class Traffic:
 
     def track(self) -> None:
         """Measure this router's queues, and add them to the series and to the shared state."""
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         arrivals = self._list_arrivals()
         self._busy_since = {model: self._busy_since.get(model, now) for model, _ in arrivals}
         queues = {}
@@ -81,7 +107,7 @@ class Traffic:
             queues[account] = Queue(len(times), now - oldest, now - min(oldest, self._busy_since[account.model]))
             self._series.add_waiting(account, len(times) * (now - self._tracked_at), time.time())
         if queues or self._own_queues:
-            self._queues.put(self._cluster.shared.router_id, queues)
+            self._queues.put(self._shared.router_id, queues)
         self._own_queues = queues
         self._tracked_at = now
 
@@ -112,14 +138,14 @@ class Traffic:
         models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
         absences = map(describe_absence, self._list_absent())
         warnings = [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
-        if self._cluster.peers.has_earlier_release():
+        if self._peers.has_earlier_release():
             warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
         return warnings
 
     def update_gauges(self) -> None:
         self.track()
-        instances = self._cluster.metrics.gauge("model_instances")
-        waits = self._cluster.metrics.gauge("queue_wait_seconds")
+        instances = self._metrics.gauge("model_instances")
+        waits = self._metrics.gauge("queue_wait_seconds")
         instances.clear()
         waits.clear()
         for model, counts in self._count_ready().items():
@@ -151,13 +177,13 @@ class Traffic:
     def _list_arrivals(self) -> dict[Account, list[float]]:
         """Return when each of this router's waiting requests arrived."""
         by_name = defaultdict[tuple[str, str], list[float]](list)
-        for entry, lane in self._cluster.gate.controller.waiting.items():
+        for entry, lane in self._gate.controller.waiting.items():
             by_name[lane.model, entry.tenant].append(entry.arrived)
         arrivals = defaultdict[Account, list[float]](list)
         for (model, name), times in by_name.items():
-            account = self._accounting.accounts.get(find_base_model(self._cluster.registry, model), name)
+            account = self._accounting.accounts.get(find_base_model(self._registry, model), name)
             arrivals[account] += times
-            if not self._cluster.erased.covers(name, self._cluster.shared.to_fleet_time(max(times))):
+            if not self._erased.covers(name, self._shared.to_fleet_time(max(times))):
                 self._note_name(account.tenant, name)
         return arrivals
 
@@ -167,11 +193,11 @@ class Traffic:
 
     def _filter_name(self, label: str, name: str) -> str | None:
         written_at = self._estimate_write_time(_NAME_SECONDS - self._tenant_names.get_seconds_left(label))
-        return None if self._cluster.erased.covers(name, written_at) else name
+        return None if self._erased.covers(name, written_at) else name
 
     def _filter_example(self, key: str, example: _Example) -> _Example | None:
         """Drop an example from before an erase, unless it is known to be another tenant's."""
-        erased = self._cluster.erased
+        erased = self._erased
         written_at = self._estimate_write_time(_EXAMPLE_SECONDS - self._examples.get_seconds_left(key))
         name = self._tenant_names.get(example.tenant)
         if name is None or example.tenant == OTHER_TENANTS:
@@ -179,7 +205,7 @@ class Traffic:
         return None if erased.covers(name, written_at) else example
 
     def _estimate_write_time(self, age_seconds: float) -> float:
-        return self._cluster.shared.to_fleet_time(self._cluster.clock.now() - age_seconds - _TRANSIT_SECONDS)
+        return self._shared.to_fleet_time(self._clock.now() - age_seconds - _TRANSIT_SECONDS)
 
     def _sum_queues(self, tenant: str) -> dict[str, Queue]:
         """Return the queue of each model on all routers, for one tenant label or for all."""
@@ -191,19 +217,18 @@ class Traffic:
         return total
 
     def _measure_pressure(self) -> dict[str, Pressure]:
-        cluster = self._cluster
-        pressures = measure_pressure(cluster.scheduler, cluster.gate.controller, cluster.clock.now(), cluster.peers.sum_work())
+        pressures = measure_pressure(self._scheduler, self._gate.controller, self._clock.now(), self._peers.sum_work())
         return {model or UNKNOWN_MODEL: each for model, each in pressures.items()}
 
     def _list_absent(self) -> list[str]:
         """Return the base models that have no instance left."""
-        registry = self._cluster.registry
+        registry = self._registry
         bases = {known.base for known in registry.known_models.values()}
         return sorted(model for model in bases if registry.is_absent(model) and not registry.has_instances(model))
 
     def _count_ready(self) -> dict[str, dict[str, int]]:
         """Return the ready instances of each base model by role, also for the models that have lost all of theirs."""
-        registry = self._cluster.registry
+        registry = self._registry
         counts = {model: {"prefill": 0, "decode": 0} for model in self._list_absent()}
         for record in registry.records.values():
             instance = record.instance

@@ -6,10 +6,12 @@ import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 from functools import partial
+from random import Random
 from typing import Any
 
 from msgspec.structs import replace
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.withdrawals import Withdrawal
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
@@ -22,7 +24,7 @@ from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper, get_base_models
 from kvferry.router.backends.proxy.withdrawal.nans import NanWatcher
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.registry import Registry
 
 log = logging.getLogger(__name__)
 
@@ -35,11 +37,16 @@ _ENGINE_MARKS = (", vLLM's, ", ", SGLang, ")
 class Withdrawer:
     """Keep :meth:`run` running."""
 
-    def __init__(self, cluster: Cluster, backends: Sequence[ProxyBackend[Any]], plane: ControlPlane) -> None:
+    def __init__(
+        self, backends: Sequence[ProxyBackend[Any]], plane: ControlPlane, *, clock: Clock, registry: Registry, rng: Random
+    ) -> None:
         self._backends = backends
         self._plane = plane
         self._watchers = [
-            NanWatcher(cluster, each.monitors, each.withdrawals, partial(self._start, each.withdrawals)) for each in backends
+            NanWatcher(
+                each.monitors, each.withdrawals, partial(self._start, each.withdrawals), clock=clock, registry=registry, rng=rng
+            )
+            for each in backends
         ]
 
     async def run(self) -> None:
@@ -76,7 +83,7 @@ class Withdrawer:
         """Describe the withdrawals that are recent or keep a known instance out of service, and unexplained NaNs."""
         for backend in self._backends:
             keeper = backend.withdrawals
-            withdrawn = backend.cluster.registry.withdrawn & backend.monitors.keys()
+            withdrawn = backend.registry.withdrawn & backend.monitors.keys()
             in_force = {keeper.find_exclusion(backend.monitors[name]) for name in withdrawn}
             for withdrawal in keeper.list_all():
                 if withdrawal in in_force or keeper.get_age(withdrawal) < _WARNING_SECONDS:

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from aiohttp import web
 from prometheus_client import Counter, Histogram
 
+from kvferry.clock import Clock
 from kvferry.common import tracing
 from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
@@ -20,7 +21,8 @@ from kvferry.router.api.failures import Failure, describe_failure
 from kvferry.router.api.keys import AccessError, Principal
 from kvferry.router.api.labels import Account, Accounts, find_base_model
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.catalog import Catalog
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage, split_ttft
 
@@ -81,10 +83,11 @@ class _AccountSeries:
 class Accounting:
     """A router's request metrics. It keeps the series that it has used, because resolving labels is slow."""
 
-    def __init__(self, config: RouterConfig, cluster: Cluster) -> None:
-        self._metrics = cluster.metrics
-        self._now = cluster.clock.now
-        self._cluster = cluster
+    def __init__(self, config: RouterConfig, *, catalog: Catalog, clock: Clock, metrics: Metrics, registry: Registry) -> None:
+        self._metrics = metrics
+        self._now = clock.now
+        self._catalog = catalog
+        self._registry = registry
         self._config = config
         self.accounts = Accounts({each.namespace for each in config.tenant_weight}, self._remove_series)
         self._series: dict[Account, _AccountSeries] = {}
@@ -115,8 +118,8 @@ class Accounting:
             model = pair.decode.models[0]
         else:
             fields = exchange.log_fields
-            name = fields.get("served_model") or fields.get("model") or self._cluster.catalog.find_only_model()
-            model = find_base_model(self._cluster.registry, str(name or ""))
+            name = fields.get("served_model") or fields.get("model") or self._catalog.find_only_model()
+            model = find_base_model(self._registry, str(name or ""))
         return self.accounts.find(model, find_tenant(exchange), self._now())
 
     def record(self, exchange: Recordable, endpoint: str) -> None:

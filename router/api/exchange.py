@@ -16,8 +16,10 @@ from aiohttp.http import StreamWriter
 from prometheus_client import Counter, Histogram
 from pydantic_core import to_json
 
+from kvferry.clock import Clock
 from kvferry.common import tracing
 from kvferry.common.logs import shown
+from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
 from kvferry.errors import (
     DeadlineExceededError,
@@ -31,6 +33,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
+from kvferry.router.admission.gate import Gate
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
@@ -44,8 +47,10 @@ from kvferry.router.api.folds import Folds
 from kvferry.router.api.labels import Account
 from kvferry.router.api.request_ids import read_request_id
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.catalog import Catalog
+from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.lag import Countdowns
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads.sse import DONE
 from kvferry.router.request.permit import OVERHEAD_BYTES
 from kvferry.router.request.run import Run
@@ -91,8 +96,20 @@ class Endpoint:
 class Admission:
     """Applies the router's limits to inference requests and tracks those in flight."""
 
-    def __init__(self, config: RouterConfig, cluster: Cluster) -> None:
-        self.cluster = cluster
+    def __init__(
+        self,
+        config: RouterConfig,
+        *,
+        catalog: Catalog,
+        clock: Clock,
+        gate: Gate,
+        ids: IdSource,
+        metrics: Metrics,
+        registry: Registry,
+    ) -> None:
+        self.clock = clock
+        self.gate = gate
+        self.ids = ids
         self.running: set[Exchange] = set()
         self.on_finish: Callable[[Exchange, str], None] = lambda exchange, endpoint: None
         self.max_body_bytes = config.max_body_bytes
@@ -102,13 +119,13 @@ class Admission:
         self.idle_seconds = get_idle_seconds(config)
         self.idle_countdowns = Countdowns(self.idle_seconds)  # They time requests out until a ``Run`` takes that over.
         self.keep_alive_seconds = config.sse_keep_alive
-        self.accounting = Accounting(config, cluster)
+        self.accounting = Accounting(config, catalog=catalog, clock=clock, metrics=metrics, registry=registry)
         self.floods = Floods()
-        cluster.gate.configure(config)
-        cluster.gate.is_patient = config.idle_timeout is None and config.request_timeout is None
-        cluster.gate.controller.max_bytes = config.max_inflight_bytes
-        cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
-        cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
+        gate.configure(config)
+        gate.is_patient = config.idle_timeout is None and config.request_timeout is None
+        gate.controller.max_bytes = config.max_inflight_bytes
+        metrics.gauge("requests_running").set_function(lambda: len(self.running))
+        metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
     @property
     def token_counters(self) -> tuple[Counter, Counter]:
@@ -131,7 +148,7 @@ class Admission:
     async def _admit(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         exchange = Exchange(self, endpoint, request)
         try:
-            if endpoint.path not in _ABORT_PATHS and (rejection := self.cluster.gate.reject_if_full(len(self.running))):
+            if endpoint.path not in _ABORT_PATHS and (rejection := self.gate.reject_if_full(len(self.running))):
                 await exchange.fail(*rejection)
             else:
                 self.running.add(exchange)
@@ -169,18 +186,18 @@ class Exchange:
     """
 
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
-        self.id = admission.cluster.ids.draw(12)
+        self.id = admission.ids.draw(12)
         self.principal = get_principal(request)
         self.headers = get_engine_headers(request)
         self.adopt_request_id()
-        self.arrived = admission.cluster.clock.now()
+        self.arrived = admission.clock.now()
         self.deadline = self.arrived + admission.total_seconds
         self.idle_seconds = admission.idle_seconds
         self.keep_alive_seconds = admission.keep_alive_seconds
         self.response = web.StreamResponse()
         self.last_events = b""
         self.folds = Folds()
-        self.delivery = Delivery(request.transport, admission.cluster.clock.now, self.idle_seconds)
+        self.delivery = Delivery(request.transport, admission.clock.now, self.idle_seconds)
         self.num_body_bytes = 0
         self.outcome: str = Reason.CANCELLED.value
         self.is_aborted_by_id = False
@@ -231,7 +248,7 @@ class Exchange:
     def _end_idle_timeout(self) -> None:
         self._admission.idle_countdowns.cancel(self._expire)
         if self.deadline < math.inf and not self._is_aborted and not self._timeout.expired():
-            seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
+            seconds = self.deadline + _GRACE_SECONDS - self._admission.clock.now()
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
     def _expire(self) -> None:
@@ -278,7 +295,7 @@ class Exchange:
         """Run the endpoint, unless the request belongs to a flood for which the queue has no memory."""
         admission = self._admission
         identity = None
-        if admission.cluster.gate.controller.lacks_memory(OVERHEAD_BYTES + len(body)):
+        if admission.gate.controller.lacks_memory(OVERHEAD_BYTES + len(body)):
             identity = identify(self._endpoint.path, self.principal, self.request.headers, body)
         if identity is not None and (rejection := self._repeat_refusal(identity)):
             await self.fail(*rejection)
@@ -288,17 +305,17 @@ class Exchange:
         except OverloadedError:
             excess = self.run.permit.excess if self.run else None
             if identity is not None and excess and self.parsed_tenant:
-                refusal = Refusal(excess, self.parsed_tenant, dict(self.log_fields), admission.cluster.clock.now())
+                refusal = Refusal(excess, self.parsed_tenant, dict(self.log_fields), admission.clock.now())
                 admission.floods.add(identity, refusal)
             raise
 
     def _repeat_refusal(self, identity: Hashable) -> tuple[OverloadedError, int] | None:
         """Return an error and its Retry-After if an equivalent request was just refused, and admission would refuse this too."""
-        earlier = self._admission.floods.find(identity, self._admission.cluster.clock.now())
+        earlier = self._admission.floods.find(identity, self._admission.clock.now())
         if earlier is None:
             return None
         entry = replace(earlier.entry, num_bytes=OVERHEAD_BYTES + self.num_body_bytes)
-        rejection = self._admission.cluster.gate.reject_if_excess(entry)
+        rejection = self._admission.gate.reject_if_excess(entry)
         if rejection:
             self._set_tenant(earlier.tenant)
             self.log_fields |= earlier.log_fields
@@ -425,5 +442,5 @@ class Exchange:
         else:  # Half of the spare memory is left for small bodies.
             is_full = others > 0 and others + size + max(0, overhead - _SPARE_BYTES // 2) > limit
         if is_full:
-            error, _ = admission.cluster.gate.reject(Cause.BYTES)
+            error, _ = admission.gate.reject(Cause.BYTES)
             raise error

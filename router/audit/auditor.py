@@ -252,7 +252,7 @@ class Auditor:
             return []
         peers = []
         for name, monitor in backend.monitors.items():
-            record = backend.cluster.registry.records.get(name)
+            record = backend.registry.records.get(name)
             theirs = monitor.instance
             if (
                 record

@@ -40,7 +40,7 @@ def create_request(backend: ProxyBackend[Any], body: Mapping[str, Any], mark: Ma
     key = next(iter(backend.monitors.values())).client.key
     headers = {"content-type": "application/json", **key.get_headers()}
     call = Call("/v1/completions", headers, body, len(body["prompt"]), audit=mark)
-    now = backend.cluster.clock.now()
+    now = backend.clock.now()
     if isinstance(backend, VllmBackend):
         return VllmRequest(secrets.token_hex(12), call, backend, now, now + CALL_SECONDS, CALL_SECONDS)
     assert isinstance(backend, SglangBackend)  # noqa: S101
@@ -109,7 +109,7 @@ class Rehearsal:
             async for _ in outputs:
                 if self._is_due():
                     self._redirect(prefill)
-                    moving = self._backend.cluster.spawn(self._backend.mover.move_one(self._run))
+                    moving = self._backend.spawn(self._backend.mover.move_one(self._run))
                 elif moving and moving.done():
                     num_at_takeover = num_at_takeover or self._count_output()
                     if self._count_output() > num_at_takeover:  # As in a failover, a second token proves a step.

@@ -8,15 +8,17 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.audits import KEY_VARIABLE, Action
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.sketches import Outcome
 from kvferry.common.supervisor import restarting, surviving
 from kvferry.config.common import is_unset
 from kvferry.errors import KvferryError
+from kvferry.router.admission.gate import Gate
 from kvferry.router.audit.auditor import Audit, Auditor
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.registry import Registry
 
 __all__ = ["OVERHEAD_TOKENS", "Budget", "ContinuousAudit"]
 
@@ -57,18 +59,27 @@ class ContinuousAudit:
     """A :class:`~.marks.Sampler`. Keep :meth:`run` running. ``act`` gets each audit that has a finding."""
 
     def __init__(
-        self, rate: float, cluster: Cluster, auditor: Auditor, act: Callable[[Audit, ProxyRequest[Any]], Awaitable[None]]
+        self,
+        rate: float,
+        auditor: Auditor,
+        act: Callable[[Audit, ProxyRequest[Any]], Awaitable[None]],
+        *,
+        gate: Gate,
+        metrics: Metrics,
+        registry: Registry,
     ) -> None:
         self._rate = rate
         self._budget = Budget(rate)
         if is_unset(rate):  # Audits that no one has asked for must be earned first, so a fleet that is nearly idle has none.
             self._budget.spend(_WARM_UP_TOKENS)
-        self._cluster = cluster
+        self._gate = gate
+        self._metrics = metrics
+        self._registry = registry
         self._auditor = auditor
         self._act = act
         self._num_marked = 0
         self._ended: asyncio.Queue[tuple[ProxyRequest[Any], str]] = asyncio.Queue()
-        self._counters = {each: cluster.metrics.counter("audits").labels(each.value) for each in Outcome}
+        self._counters = {each: metrics.counter("audits").labels(each.value) for each in Outcome}
 
     def start(self, request: ProxyRequest[Any]) -> None:
         is_drawn = random.random() < self._rate and request.call.path in _PATHS
@@ -101,7 +112,7 @@ class ContinuousAudit:
         if audit.served and self._has_room():
             await self._auditor.check(audit)
         self._budget.spend(audit.num_computed + OVERHEAD_TOKENS)
-        self._cluster.metrics.counter("audit_tokens").inc(audit.num_computed)
+        self._metrics.counter("audit_tokens").inc(audit.num_computed)
         if audit.verdict.outcome is Outcome.UNTESTED and audit.verdict.reason:
             log.info("could not audit a request: %s", audit.verdict.reason)
         try:
@@ -114,10 +125,10 @@ class ContinuousAudit:
         """Return whether to sample now. At the default rate, that waits until every instance can be audited."""
         if not is_unset(self._rate):
             return True
-        for record in self._cluster.registry.records.values():
+        for record in self._registry.records.values():
             if any(off.feature in (OptionalFeature.AUDITS, OptionalFeature.FEATURE_REPORT) for off in record.features_off):
                 return False
         return True
 
     def _has_room(self) -> bool:
-        return self._budget.is_available and not self._cluster.gate.controller.waiting
+        return self._budget.is_available and not self._gate.controller.waiting

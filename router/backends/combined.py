@@ -45,6 +45,7 @@ class CombinedBackend:
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
         tokenizers = self.tokenizers = Tokenizers()
+        self.cluster = cluster
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
         self.vllm = VllmBackend(cluster, config, Session(cluster.running))
         self.sglang = SglangBackend(cluster, config, Session(cluster.running))

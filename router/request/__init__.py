@@ -7,6 +7,7 @@ running, but the client gets none of its output. If the move fails, the request 
 
 ``run`` is the handle that other packages use, and ``record`` holds a request's state. The driver leaves the choice of instances
 to ``placement``, each step to ``step_runner``, and moves to ``moving``. ``timeout`` and ``stalls`` decide when to stop waiting.
+``factory`` builds these parts, and ``backend`` is the interface through which they call an engine.
 
 ``diagnosis``, ``request_failures``, ``outcomes`` and ``evidence`` handle failures. ``feedback`` reports progress to the
 scheduler, and ``timeline`` and ``ttft`` record it for the dashboard.

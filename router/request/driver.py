@@ -11,16 +11,22 @@ import msgspec
 
 from kvferry.errors import KvferryError, Reason
 from kvferry.router.fleet.records import Record
-from kvferry.router.request import moving, outcomes, recalling, steps
+from kvferry.router.request import steps
 from kvferry.router.request.backend import Request
 from kvferry.router.request.failover import explain_failure
 from kvferry.router.request.lifecycle import State
-from kvferry.router.request.placement import start_attempt
+from kvferry.router.request.moving import Moves
+from kvferry.router.request.outcomes import Outcomes
+from kvferry.router.request.permit import Permit
+from kvferry.router.request.placement import Placer
+from kvferry.router.request.recalling import Recaller
 from kvferry.router.request.record import RunRecord
+from kvferry.router.request.request_failures import RequestFailures
 from kvferry.router.request.stalls import StallHandler
-from kvferry.router.request.step_runner import Work, run_step
+from kvferry.router.request.step_runner import StepRunner, Work
 from kvferry.router.request.step_tasks import Step
 from kvferry.router.request.steps import Part
+from kvferry.router.request.suspicion import Suspicion
 from kvferry.router.request.timeout import RequestTimeout
 
 # Events that only advance the request to its next step. They carry no output for the client, so they go straight to the state
@@ -31,16 +37,40 @@ _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
 class Driver:
     """Drives the state machine of one request until it ends, and then calls ``on_end``."""
 
-    def __init__(self, record: RunRecord, request: Request, timeout: RequestTimeout, on_end: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        record: RunRecord,
+        request: Request,
+        on_end: Callable[[], None],
+        *,
+        permit: Permit,
+        failures: RequestFailures,
+        suspicion: Suspicion,
+        timeout: RequestTimeout,
+        moves: Moves,
+        outcomes: Outcomes,
+        placer: Placer,
+        recaller: Recaller,
+        runner: StepRunner,
+        stalls: StallHandler,
+    ) -> None:
+        self.permit = permit
+        self.failures = failures
+        self.suspicion = suspicion
+        self.timeout = timeout
+        self.moves = moves
         self._record = record
         self._request = request
-        self._timeout = timeout
         self._on_end = on_end
-        self._stalls = StallHandler(record, request)
+        self._outcomes = outcomes
+        self._placer = placer
+        self._recaller = recaller
+        self._runner = runner
+        self._stalls = stalls
         self._has_reported_success = False  # Of the current attempt.
 
     def start(self) -> None:
-        self._timeout.start(self._expire)
+        self.timeout.start(self._expire)
         self._execute(self._record.machine.start())
 
     def report(self, event: steps.RequestEvent, output: object = None) -> None:
@@ -51,18 +81,18 @@ class Driver:
                 flight.recall = self._recall
             self._execute(record.machine.handle(event, record.now()))
             return
-        record.permit.note_event(event)
+        self.permit.note_event(event)
         record.position.feedback.note_event(event, output, record.stats.cached_tokens, record.stats.report)
         if output is None:
-            outcomes.report_handoff(record, event)
+            self._outcomes.report_handoff(event)
         else:
             record.progress.note_output(record.now(), has_token=not isinstance(event, steps.Decoded) or event.has_token)
             if not self._has_reported_success and isinstance(event, steps.Decoded):
                 self._has_reported_success = True
-                outcomes.report_success(record)
+                self._outcomes.report_success()
             if record.position.move:
                 self.take_over()
-            record.failures.close_interruption("resumed")
+            self.failures.close_interruption("resumed")
         self.handle(event, output)
 
     def handle(self, event: steps.RequestEvent, output: object = None) -> None:
@@ -77,19 +107,19 @@ class Driver:
     def take_over(self) -> None:
         record = self._record
         if record.position.move and record.machine.state is State.DECODING:
-            self.handle(moving.complete(record, record.position.move))
+            self.handle(self.moves.complete(record.position.move))
 
     def leave_stalled(self, name: str, error: KvferryError) -> None:
         if event := self._stalls.leave(name, error):
             self.handle(event)
 
     def _recall(self, target: Record) -> bool:
-        flight = recalling.place(self._record, target)
+        flight = self._recaller.place(target)
         if flight is None:
             return False
         self._stalls.note_recall(has_left_standstill=flight.has_left_standstill)
         self.handle(steps.Recalled())
-        recalling.adopt(self._record, flight)
+        self._recaller.adopt(flight)
         return True
 
     def _expire(self) -> None:
@@ -103,14 +133,14 @@ class Driver:
         """
         record = self._record
         if event.part is Part.DECODE and (ending := self._request.build_ending()) is not None:
-            outcomes.report_failure(record, event.part, event.error)
-            record.failures.count_failover("completed")
+            self._outcomes.report_failure(event.part, event.error)
+            self.failures.count_failover("completed")
             self.handle(steps.Decoded(last=True), ending)
             return
         obstacle = self._request.find_failover_obstacle()
         commands = record.machine.handle(msgspec.structs.replace(event, resumable=obstacle is None), record.now())
         if commands and isinstance(commands[-1], steps.End):
-            record.failures.count_failover("unsupported" if obstacle else "failed")
+            self.failures.count_failover("unsupported" if obstacle else "failed")
             if obstacle is None and record.machine.num_failovers >= record.rules.max_failovers:
                 obstacle = "the stream has reached --max-failovers"
             commands[-1] = steps.End(explain_failure(event.error, obstacle) if obstacle else event.error)
@@ -126,7 +156,7 @@ class Driver:
                     if record.rules.streams:
                         record.queue.readable.set()
                 case steps.Choose():
-                    self._start_step(Part.CHOICE, partial(start_attempt, record, self._request, self._timeout))
+                    self._start_step(Part.CHOICE, partial(self._placer.start_attempt, self._request, self.timeout))
                 case steps.StartPrefill():
                     self._start_step(Part.PREFILL, record.position.get_attempt().prefill, steps.Closed(Part.PREFILL))
                 case steps.StartDecode():
@@ -142,39 +172,39 @@ class Driver:
                 case steps.Revoke():
                     record.position.get_attempt().abort(command.why)
                 case steps.Blame():
-                    outcomes.report_failure(record, command.part, command.error)
+                    self._outcomes.report_failure(command.part, command.error)
                 case steps.Retry():
                     self._prepare_retry(command)
                 case steps.Discard():
                     self._end_attempt()
                     record.stats.discard_attempt(keeps_output=False)
                 case steps.Resume():
-                    moving.hold_source(record)
+                    self.moves.hold_source()
                     self._end_attempt()
                     self._request.resume()
                 case steps.ReleaseSource():
-                    moving.release_source(record)
+                    self.moves.release_source()
                 case steps.RestoreSource():
                     self._end_attempt()
-                    move = moving.restore_source(record, command.error)
+                    move = self.moves.restore_source(command.error)
                     self._stalls.note_stay(move)
                 case _:
                     assert_never(command)
 
     def _start_step(self, part: Part, work: Work, done: steps.RequestEvent | None = None) -> None:
-        self._record.tasks.start(Step(part, partial(run_step, self._record, part, work, done), self.report))
+        self._record.tasks.start(Step(part, partial(self._runner.run_step, part, work, done), self.report))
 
     def _prepare_retry(self, retry: steps.Retry) -> None:
         record = self._record
         pair = record.position.pair
-        outcomes.report_retry(record, retry.part, retry.error)
+        self._outcomes.report_retry(retry.part, retry.error)
         self._end_attempt()
         record.stats.discard_attempt(keeps_output=record.machine.num_failovers > 0)
         if retry.resumes and pair is not None:
             self._request.resume()
             # The response is lost if no instance accepts it, so those that refused it earlier become candidates again.
-            record.failures.forget_refusals()
-            record.failures.interrupt(pair, retry.error, record.timeline.begin("failover", record.progress.last_token_at))
+            self.failures.forget_refusals()
+            self.failures.interrupt(pair, retry.error, record.timeline.begin("failover", record.progress.last_token_at))
         if not record.rules.streams:  # The client has seen none of the failed attempt's output.
             record.progress.start_over()
             record.queue.items.clear()
@@ -188,14 +218,14 @@ class Driver:
 
     def _end(self, cause: KvferryError | None) -> None:
         record = self._record
-        outcomes.report_end(record, cause, self._timeout.idle_seconds)
-        error = record.failures.explain_end(cause, record.position.pair) if cause else None
+        self._outcomes.report_end(cause, self.timeout.idle_seconds)
+        error = self.failures.explain_end(cause, record.position.pair) if cause else None
         if cause and cause.reason in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
-            record.suspicion.note_abandonment()
+            self.suspicion.note_abandonment()
         self._end_attempt(is_complete=error is None)
         record.position.close()
-        record.suspicion.close(is_complete=error is None)
-        record.permit.release()
-        self._timeout.cancel()
+        self.suspicion.close(is_complete=error is None)
+        self.permit.release()
+        self.timeout.cancel()
         record.queue.close(error)
         self._on_end()

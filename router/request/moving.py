@@ -4,71 +4,95 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 
 from kvferry.common.logs import shown
+from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError, Stage, Where
 from kvferry.router.fleet.blame import StoppingError
 from kvferry.router.request import steps
 from kvferry.router.request.move import Move
+from kvferry.router.request.outputs import OutputProgress
 from kvferry.router.request.position import Position
-from kvferry.router.request.record import RunRecord
+from kvferry.router.request.request_failures import RequestFailures
+from kvferry.router.request.step_tasks import StepTasks
+from kvferry.router.request.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
 
-def start_planned(record: RunRecord, target: str, offer: Offer | None, seconds: float, *, is_optional: bool) -> steps.Moved:
-    """Start a move from a working instance to ``target``, and return the event for the state machine."""
-    record.failures.close_interruption("resumed")
-    move = _start(record.position, target=target, offer=offer, seconds=seconds, is_optional=is_optional)
-    if is_optional:
-        move.span = record.timeline.begin("move", record.now())
-    else:
-        leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, move.pair.decode.name))
-        record.failures.interrupt(move.pair, leaving, record.timeline.begin("failover", record.now()))
-    return steps.Moved()
+class Moves:
+    """The moves of one request."""
 
+    def __init__(
+        self,
+        *,
+        failures: RequestFailures,
+        now: Callable[[], float],
+        position: Position,
+        progress: OutputProgress,
+        request_id: str,
+        tasks: StepTasks,
+        timeline: Timeline,
+        metrics: Metrics,
+    ) -> None:
+        self._failures = failures
+        self._now = now
+        self._position = position
+        self._progress = progress
+        self._request_id = request_id
+        self._tasks = tasks
+        self._timeline = timeline
+        self._metrics = metrics
 
-def start_failover(record: RunRecord, error: KvferryError) -> steps.Moved:
-    """Start a move from an instance that seems hung to any other, and return the event for the state machine."""
-    move = _start(record.position, target=None, offer=None, seconds=math.inf, is_optional=False)
-    record.failures.interrupt(move.pair, error, record.timeline.begin("failover", record.progress.last_token_at))
-    return steps.Moved(is_failover=True)
+    def start_planned(self, target: str, offer: Offer | None, seconds: float, *, is_optional: bool) -> steps.Moved:
+        """Start a move from a working instance to ``target``, and return the event for the state machine."""
+        self._failures.close_interruption("resumed")
+        move = _start(self._position, target=target, offer=offer, seconds=seconds, is_optional=is_optional)
+        if is_optional:
+            move.span = self._timeline.begin("move", self._now())
+        else:
+            leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, move.pair.decode.name))
+            self._failures.interrupt(move.pair, leaving, self._timeline.begin("failover", self._now()))
+        return steps.Moved()
 
+    def start_failover(self, error: KvferryError) -> steps.Moved:
+        """Start a move from an instance that seems hung to any other, and return the event for the state machine."""
+        move = _start(self._position, target=None, offer=None, seconds=math.inf, is_optional=False)
+        self._failures.interrupt(move.pair, error, self._timeline.begin("failover", self._progress.last_token_at))
+        return steps.Moved(is_failover=True)
 
-def complete(record: RunRecord, move: Move) -> steps.TookOver:
-    """Record that the target has produced a token, and return the event for the state machine."""
-    record.progress.note_token(record.now())
-    if move.is_optional:
-        record.cluster.metrics.counter("duty_moves").labels("moved").inc()
-    record.failures.close_interruption("moved" if move.target else "resumed")
-    return steps.TookOver()
+    def complete(self, move: Move) -> steps.TookOver:
+        """Record that the target has produced a token, and return the event for the state machine."""
+        self._progress.note_token(self._now())
+        if move.is_optional:
+            self._metrics.counter("duty_moves").labels("moved").inc()
+        self._failures.close_interruption("moved" if move.target else "resumed")
+        return steps.TookOver()
 
+    def hold_source(self) -> None:
+        self._tasks.hold()
+        self._position.hold_source()
 
-def hold_source(record: RunRecord) -> None:
-    record.tasks.hold()
-    record.position.hold_source()
+    def release_source(self) -> None:
+        self._tasks.cancel_held()
+        self._position.release_source()
 
-
-def release_source(record: RunRecord) -> None:
-    record.tasks.cancel_held()
-    record.position.release_source()
-
-
-def restore_source(record: RunRecord, error: KvferryError | None) -> Move:
-    """Continue the request on the source, and return the ended move. ``error`` is the target's failure, if any."""
-    record.tasks.restore_held()
-    move = record.position.restore_source()
-    move.has_stayed = True
-    move.error = error
-    if move.is_optional:
-        record.cluster.metrics.counter("duty_moves").labels("stayed").inc()
-        log.debug("a request stays on its instance: %s", shown(request=record.id, target=move.target, why=error))
+    def restore_source(self, error: KvferryError | None) -> Move:
+        """Continue the request on the source, and return the ended move. ``error`` is the target's failure, if any."""
+        self._tasks.restore_held()
+        move = self._position.restore_source()
+        move.has_stayed = True
+        move.error = error
+        if move.is_optional:
+            self._metrics.counter("duty_moves").labels("stayed").inc()
+            log.debug("a request stays on its instance: %s", shown(request=self._request_id, target=move.target, why=error))
+            return move
+        self._failures.note_stay(error)
+        if error:
+            log.warning("could not move a request: %s", shown(request=self._request_id, target=move.target, error=error))
         return move
-    record.failures.note_stay(error)
-    if error:
-        log.warning("could not move a request: %s", shown(request=record.id, target=move.target, error=error))
-    return move
 
 
 def _start(position: Position, *, target: str | None, offer: Offer | None, seconds: float, is_optional: bool) -> Move:

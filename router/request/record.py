@@ -3,39 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request.lifecycle import Attempts, Rules
 from kvferry.router.request.move import Move
 from kvferry.router.request.outputs import OutputProgress, OutputQueue
-from kvferry.router.request.permit import Permit
 from kvferry.router.request.position import Position
-from kvferry.router.request.request_failures import RequestFailures
 from kvferry.router.request.stats import RequestStats
 from kvferry.router.request.step_tasks import StepTasks
-from kvferry.router.request.suspicion import Suspicion
 from kvferry.router.request.timeline import Timeline
 
 
 class RunRecord:
     """The state of a request, in parts that do not know each other. No part is ever replaced."""
 
-    def __init__(self, id_: str, cluster: Cluster, rules: Rules, arrived: float, pinned: Pair | None) -> None:
+    def __init__(self, id_: str, now: Callable[[], float], rules: Rules, arrived: float, pinned: Pair | None) -> None:
         self.id: Final = id_
-        self.cluster: Final = cluster
-        self.now: Final = cluster.clock.now
+        self.now: Final = now
         self.rules: Final = rules
         self.arrived: Final = arrived
         self.machine: Final = Attempts(rules)
         self.tasks: Final = StepTasks()
-        self.permit: Final = Permit(cluster.gate, self.now, arrived)
         self.position: Final = Position(pinned, self.now)
         self.queue: Final[OutputQueue[Any]] = OutputQueue()
         self.progress: Final = OutputProgress(arrived)
-        self.failures: Final = RequestFailures(cluster)
-        self.suspicion: Final = Suspicion(cluster, self.machine, self.position)
         self.stats: Final = RequestStats()
         self.timeline: Final = Timeline()
 

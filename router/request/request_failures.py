@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.errors import CancelledByCallerError, FingerprintMismatchError, InvalidRequestError, KvferryError, Reason, Stage
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, UnexplainedError, find_scope
 from kvferry.router.fleet.instances import SGLANG, Instance, Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.crashes import FatalRequestError
+from kvferry.router.request.evidence import Evidence
 from kvferry.router.request.failover import cannot_continue, explain_failure, has_other_weights
 from kvferry.router.request.steps import Part
 from kvferry.router.request.timeline import Span
@@ -52,10 +55,13 @@ class RequestFailures:
     ``is_counted`` is False if an audit causes the failures on purpose, which keeps them out of the metrics.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, *, clock: Clock, evidence: Evidence, metrics: Metrics, registry: Registry) -> None:
         self.is_counted = True
         self._interruption: _Interruption | None = None
-        self._cluster = cluster
+        self._clock = clock
+        self._evidence = evidence
+        self._metrics = metrics
+        self._registry = registry
         self._failures = Failures()
         # Seemingly healthy instances on which the request has failed. They are blamed only if it then succeeds elsewhere.
         self._suspects: dict[str, KvferryError] = {}
@@ -79,9 +85,9 @@ class RequestFailures:
             origin = self._interruption.instance
             failures.excluded = self._find_unfit(origin) | self._refusals.keys()
             doubtful = failures.excluded | self._find_doubtful(origin)
-            if demand and has_alternative(self._cluster.registry, demand, {*doubtful, *failures.prefills, *failures.decodes}):
+            if demand and has_alternative(self._registry, demand, {*doubtful, *failures.prefills, *failures.decodes}):
                 failures.excluded = doubtful
-            elif self._interruption.may_return and origin.name in self._cluster.registry.records:
+            elif self._interruption.may_return and origin.name in self._registry.records:
                 self._interruption.may_return = False
                 failures.decodes.pop(origin.name, None)
         return failures
@@ -107,11 +113,11 @@ class RequestFailures:
         interruption = self._interruption
         if interruption is None or not interruption.instance.can_prove or self._refusals:
             return False
-        return self._cluster.clock.now() - interruption.noticed_at < _MAX_FAILOVER_WAIT_SECONDS
+        return self._clock.now() - interruption.noticed_at < _MAX_FAILOVER_WAIT_SECONDS
 
     def forget_recovered(self) -> None:
         """Allow retries on instances that failed this request but are ready again, unless the request may be at fault."""
-        records = self._cluster.registry.records
+        records = self._registry.records
         for failed in (self._failures.prefills, self._failures.decodes):
             for name, error in list(failed.items()):
                 is_transient = error.reason is Reason.PEER_UNAVAILABLE and not isinstance(error, EngineError)
@@ -142,11 +148,11 @@ class RequestFailures:
         origin = self._interruption.instance if self._interruption else streaming_from
         if origin:
             excluded |= self._find_unfit(origin) | self._list_recent_refusals().keys()
-        return has_alternative(self._cluster.registry, demand, excluded)
+        return has_alternative(self._registry, demand, excluded)
 
     def blame(self, pair: Pair, part: Part, error: KvferryError, model: str) -> None:
         """Report a failure that an instance or pair may have caused, so that other requests can avoid it."""
-        self._cluster.report_failure(pair, error, model)
+        self._evidence.report_failure(pair, error, model)
         scope = find_scope(error)
         peer = error.where.peer
         if pair.decode.standalone and peer and scope is not Scope.MODEL:
@@ -157,7 +163,7 @@ class RequestFailures:
     def report_outliers(self, pair: Pair, model: str) -> None:
         """Blame the seemingly healthy instances on which the request failed, now that it has succeeded on ``pair``."""
         for name in self._suspects.keys() - set(pair.key):
-            self._cluster.evidence.report_outlier(name, self._suspects[name], model)
+            self._evidence.report_outlier(name, self._suspects[name], model)
 
     def note_retry(self, pair: Pair | None, error: KvferryError) -> None:
         self._last_error = error
@@ -194,7 +200,7 @@ class RequestFailures:
         The request stops avoiding the instances on which it failed earlier, because they may have recovered during a long stream.
         """
         may_return = pair.decode.can_prove and type(error) is UnexplainedError
-        self._interruption = _Interruption(pair, error, span, self._cluster.clock.now(), may_return)
+        self._interruption = _Interruption(pair, error, span, self._clock.now(), may_return)
         latest = {name: each for name, each in self._failures.decodes.items() if name == pair.decode.name}
         self._failures = Failures({pair.key}, decodes=latest)
         self._refusals = self._list_recent_refusals()
@@ -203,7 +209,7 @@ class RequestFailures:
         if self._interruption:
             if outcome != "stayed":
                 self._resumed_after = self._interruption.error
-            self._interruption.span.end = self._cluster.clock.now()
+            self._interruption.span.end = self._clock.now()
             self._interruption = None
             self.count_failover(outcome)
 
@@ -212,7 +218,7 @@ class RequestFailures:
 
     def count_failover(self, outcome: str) -> None:
         if self.is_counted:
-            self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()
+            self._metrics.counter("stream_failovers").labels(outcome).inc()
 
     def explain_end(self, error: KvferryError, pair: Pair | None) -> KvferryError:
         """Return the error to send to the client.
@@ -248,21 +254,21 @@ class RequestFailures:
 
     def _note_refusal(self, error: KvferryError | None) -> None:
         if isinstance(error, RefusedError) and error.where.peer:
-            self._refusals[error.where.peer] = (self._cluster.clock.now(), error)
+            self._refusals[error.where.peer] = (self._clock.now(), error)
 
     def _list_recent_refusals(self) -> dict[str, tuple[float, KvferryError]]:
-        oldest = self._cluster.clock.now() - _REFUSAL_SECONDS
+        oldest = self._clock.now() - _REFUSAL_SECONDS
         return {name: refusal for name, refusal in self._refusals.items() if refusal[0] > oldest}
 
     def _find_unfit(self, origin: Instance) -> set[str]:
-        return {name for name, each in self._cluster.registry.records.items() if self._is_unfit(origin, each.instance)}
+        return {name for name, each in self._registry.records.items() if self._is_unfit(origin, each.instance)}
 
     def _is_unfit(self, origin: Instance, other: Instance) -> bool:
         """Return whether instance ``other`` cannot resume a stream from ``origin``, because its model or weights differ.
 
         Return False if ``other`` can be trusted to reject an incompatible stream itself.
         """
-        record = self._cluster.registry.records.get(other.name)
+        record = self._registry.records.get(other.name)
         # can_prove means that an instance checks for itself whether its model and weights can resume a stream. Rely on that only
         # while it is ready, because otherwise it may be restarting with an older kvferry version that lacks the check.
         is_ready = record is not None and record.is_ready
@@ -278,12 +284,12 @@ class RequestFailures:
         if not origin.can_prove:
             return set()
         latest = self._get_latest(origin)
-        instances = (record.instance for record in self._cluster.registry.records.values())
+        instances = (record.instance for record in self._registry.records.values())
         return {each.name for each in instances if has_other_weights(latest, each) or not each.can_prove}
 
     def _get_latest(self, origin: Instance) -> Instance:
         """Return the latest description of an instance, whose weights may have changed since the request arrived there."""
-        record = self._cluster.registry.records.get(origin.name)
+        record = self._registry.records.get(origin.name)
         return record.instance if record else origin
 
 

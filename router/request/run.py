@@ -9,11 +9,11 @@ from typing import Any, Generic, TypeVar
 
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
-from kvferry.router.request import moving, steps
+from kvferry.router.request import steps
 from kvferry.router.request.backend import Request
 from kvferry.router.request.driver import Driver
+from kvferry.router.request.factory import DriverFactory
 from kvferry.router.request.lifecycle import Rules, State
 from kvferry.router.request.move import Move
 from kvferry.router.request.outputs import OutputProgress
@@ -48,23 +48,27 @@ class Run(Generic[T]):
         self,
         id_: str,
         request: Request,
-        cluster: Cluster,
         rules: Rules,
         arrived: float,
         idle_seconds: float = math.inf,
         only: Pair | None = None,
+        *,
+        drivers: DriverFactory,
     ) -> None:
-        record = RunRecord(id_, cluster, rules, arrived, only)
+        record = RunRecord(id_, drivers.now, rules, arrived, only)
+        driver = drivers.create(record, request, idle_seconds, self._release_driver)
         self.id = id_
-        self.permit = record.permit
+        self.permit = driver.permit
         self.position = record.position
         self.progress = record.progress
         self.stats = record.stats
-        self.suspicion = record.suspicion
+        self.suspicion = driver.suspicion
         self.timeline = record.timeline
-        self.timeout = RequestTimeout(record, idle_seconds)
+        self.timeout = driver.timeout
+        self._failures = driver.failures
+        self._stall_listeners = drivers.stall_listeners
         self._record = record
-        self._driver: Driver | None = Driver(record, request, self.timeout, self._release_driver)
+        self._driver: Driver | None = driver
 
     # For the task that serves the client.
 
@@ -77,7 +81,7 @@ class Run(Generic[T]):
             raise InternalError("the request has already run")
         record = self._record
         queue = record.queue
-        record.cluster.stall_listeners[self] = self._driver.leave_stalled
+        self._stall_listeners[self] = self._driver.leave_stalled
         try:
             self._driver.start()
             while not queue.is_closed:
@@ -88,7 +92,7 @@ class Run(Generic[T]):
                         queue.note_consumed(record.now())
                 queue.note_drained()
             if queue.error is not None:
-                await record.suspicion.wait_until_recorded(record.rules.deadline)
+                await self.suspicion.wait_until_recorded(record.rules.deadline)
                 raise queue.error.after(record.now() - record.arrived)
         finally:
             if self._driver is not None:
@@ -207,7 +211,7 @@ class Run(Generic[T]):
         if not (self._driver and self.may_move):
             return False
         seconds = min(seconds, self.timeout.seconds_left() / 2)  # A move pauses the output, and must not cause a timeout.
-        self._driver.handle(moving.start_planned(self._record, target, offer, seconds, is_optional=is_optional))
+        self._driver.handle(self._driver.moves.start_planned(target, offer, seconds, is_optional=is_optional))
         return True
 
     def take_over(self) -> None:
@@ -226,7 +230,7 @@ class Run(Generic[T]):
         The request's failures are left out of the metrics, because the audit causes them.
         """
         self.position.redirect(destination)
-        self._record.failures.stop_counting()
+        self._failures.stop_counting()
 
     def cut_stream(self) -> None:
         """Simulate a lost connection to the decode instance, so that an audit can test failover. Acts only in mid-stream."""
@@ -234,5 +238,5 @@ class Run(Generic[T]):
             self._driver.handle(steps.Failed(steps.Part.DECODE, PeerUnavailableError("an audit has cut the stream")))
 
     def _release_driver(self) -> None:
-        del self._record.cluster.stall_listeners[self]
+        del self._stall_listeners[self]
         self._driver = None

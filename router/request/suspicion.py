@@ -13,19 +13,23 @@ import math
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
+from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError, Stage, Where
-from kvferry.router.cluster import Cluster
+from kvferry.router.admission.peers import Peers
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.abandonment import hold_retry, watch_instance
 from kvferry.router.request.crashes import FatalRequestError, Point, Work, has_repeat, is_critical
 from kvferry.router.request.lifecycle import Attempts
 from kvferry.router.request.position import Position
 from kvferry.router.request.steps import Part
-from kvferry.router.request.trials import MAX_WAIT_SECONDS
+from kvferry.router.request.trials import MAX_WAIT_SECONDS, Trials
 from kvferry.router.request.visits import Engine, Fate, Visit
 from kvferry.router.scheduling.candidates import has_alternative
 from kvferry.router.scheduling.demand import Demand, Failures
-from kvferry.router.shared.crash_records import DOUBT_SECONDS, KEPT_MINUTES, MAX_CRASHES, SHARING_SECONDS
+from kvferry.router.shared.crash_records import DOUBT_SECONDS, KEPT_MINUTES, MAX_CRASHES, SHARING_SECONDS, CrashRecords
 
 log = logging.getLogger(__name__)
 
@@ -66,9 +70,27 @@ class Samples:
 class Suspicion:
     """The evidence that one request ends engines. A request without a ``subject`` is never a suspect."""
 
-    def __init__(self, cluster: Cluster, machine: Attempts, position: Position) -> None:
+    def __init__(
+        self,
+        machine: Attempts,
+        position: Position,
+        *,
+        clock: Clock,
+        crash_records: CrashRecords,
+        metrics: Metrics,
+        peers: Peers,
+        registry: Registry,
+        spawn: Spawn,
+        trials: Trials,
+    ) -> None:
         self.subject: Subject | None = None
-        self._cluster = cluster
+        self._clock = clock
+        self._crash_records = crash_records
+        self._metrics = metrics
+        self._peers = peers
+        self._registry = registry
+        self._spawn = spawn
+        self._trials = trials
         self._machine = machine
         self._position = position
         self._visits: dict[str, Visit] = {}  # The latest on each instance, unless it has failed.
@@ -92,7 +114,7 @@ class Suspicion:
     @property
     def must_stay(self) -> bool:
         """Whether a recall could take the request to more engines than it may end."""
-        return self.is_confined or (not self._failed and self._cluster.crash_records.is_known(self._key))
+        return self.is_confined or (not self._failed and self._crash_records.is_known(self._key))
 
     def join(self, samples: Samples) -> None:
         """Make the request one of several samples, before it runs."""
@@ -106,7 +128,7 @@ class Suspicion:
     async def enter(self, name: str, engine: Engine, pair: Pair) -> None:
         """Record that the request is about to be sent to an instance, unless that is already down."""
         self.excuse(name)
-        record = self._cluster.registry.records.get(name)
+        record = self._registry.records.get(name)
         needs_check = self.is_suspect or (record is not None and not record.is_ready)
         if self.subject is None or (needs_check and not await engine.check_alive(_CHECK_SECONDS)):
             return
@@ -114,7 +136,7 @@ class Suspicion:
             self._failed = [each for each in self._failed if each.name != name or each.fate is Fate.DEAD]
         attempt = self._machine.attempt
         point = Point(attempt, _find_work(name, pair), self._count_streamed() if attempt > 1 else 0)
-        self._visits[name] = Visit(name, engine, self._cluster.clock.now(), point)
+        self._visits[name] = Visit(name, engine, self._clock.now(), point)
 
     def excuse(self, name: str) -> None:
         """Forget the latest call to an instance, because it has not arrived or the instance is shutting down."""
@@ -138,20 +160,20 @@ class Suspicion:
         out to be another request's second, or :meth:`check` raises ``error``.
         """
         demand = self._position.demand
-        registry = self._cluster.registry
+        registry = self._registry
         if demand is None:
             return False
         record = registry.records.get(name)
         if name not in self._visits or record is None:
             return True
-        has_rivals = record.load + record.backlog.num_foreign > 1 or bool(self._cluster.trials.suspects)
+        has_rivals = record.load + record.backlog.num_foreign > 1 or bool(self._trials.suspects)
         ready = {*registry.list_ready(demand.model, demand.engine, 0), *registry.list_ready(demand.model, demand.engine, 1)}
         others = ready - {name}
         if has_rivals and len(others) > 1:
             return True
         if not others or self.is_suspect or self._machine.is_mid_stream or self._position.is_moving:
             return False
-        if self._cluster.crash_records.is_empty and not self._cluster.peers.has_any():  # No request has had a first crash.
+        if self._crash_records.is_empty and not self._peers.has_any():  # No request has had a first crash.
             return False
         self._unexplained = self._visits[name], error
         return True
@@ -186,17 +208,25 @@ class Suspicion:
             key = self._build_key(self.subject)
             for visit in visits.values():
                 if visit.fate is not Fate.DEAD:
-                    watch = watch_instance(self._cluster, visit, key, self.subject.tenant, self._num_recorded)
-                    self._cluster.trials.add_watch(self._cluster.spawn(watch))
+                    watch = watch_instance(
+                        visit,
+                        key,
+                        self.subject.tenant,
+                        self._num_recorded,
+                        clock=self._clock,
+                        crash_records=self._crash_records,
+                        registry=self._registry,
+                    )
+                    self._trials.add_watch(self._spawn(watch))
 
     async def check(self) -> None:
         """Examine the instances on which the request has failed. Raises KvferryError if it must not run again."""
-        records = self._cluster.crash_records
+        records = self._crash_records
         if self.subject is None:
             return
         is_placed = self._position.pair or (self._samples and self._samples.pair)
         if not (is_placed or records.is_empty):
-            await hold_retry(self._cluster, self._build_key(self.subject))
+            await hold_retry(self._build_key(self.subject), crash_records=self._crash_records, peers=self._peers)
         self.check_record()
         if not self._failed:
             return
@@ -214,8 +244,8 @@ class Suspicion:
     async def _wait_for_culprit(self, visit: Visit, error: KvferryError) -> None:
         """Return once any router has traced a visit's crash to another request. Raises ``error`` if none does in time."""
         deadline = self._failed_at + _QUICK_CHECK_SECONDS + SHARING_SECONDS
-        while not self._cluster.crash_records.find_culprits(visit.name, visit.started_at) - {self._key}:
-            if self._cluster.clock.now() >= deadline:
+        while not self._crash_records.find_culprits(visit.name, visit.started_at) - {self._key}:
+            if self._clock.now() >= deadline:
                 raise error
             await asyncio.sleep(_POLL_SECONDS)
 
@@ -231,7 +261,7 @@ class Suspicion:
 
     def check_record(self) -> None:
         """Apply what routers remember of the client's earlier tries. Raises FatalRequestError if the request is refused."""
-        records = self._cluster.crash_records
+        records = self._crash_records
         if self.subject is None or self._position.pair is not None or records.is_empty:
             return
         key = self._build_key(self.subject)
@@ -239,8 +269,8 @@ class Suspicion:
             raise self._refuse("refused", "they died while they ran an identical request")
         self._num_recorded = records.count_crashes(key)
         if self._num_recorded:
-            self._failed_at = self._cluster.clock.now()
-            self._cluster.trials.suspects.add(self)
+            self._failed_at = self._clock.now()
+            self._trials.suspects.add(self)
 
     async def confine(self, demand: Demand, failures: Failures, expires_at: float) -> set[str]:
         """Return the instances that a suspect or a sample must avoid. Raises FatalRequestError if another sample is fatal."""
@@ -249,7 +279,7 @@ class Suspicion:
             return await self.take_turn(demand, failures, expires_at)
         async with samples.turn:
             if samples.pair and samples.pair.key not in failures.pairs:
-                registry = self._cluster.registry
+                registry = self._registry
                 others = registry.records.keys() - samples.pair.key
                 if has_alternative(registry, demand, {*others, *failures.prefills, *failures.decodes, *failures.excluded}):
                     return others
@@ -261,12 +291,12 @@ class Suspicion:
 
     async def take_turn(self, demand: Demand, failures: Failures, expires_at: float) -> set[str]:
         """Wait until a suspect can run apart from the others, and return the instances that it must avoid."""
-        self._cluster.metrics.counter("suspects").labels("tried").inc()
+        self._metrics.counter("suspects").labels("tried").inc()
         # The last request to arrive before a crash is its likeliest cause. A long one that starts over would block the queue.
         seconds = self._failed[-1].seconds if self._failed else 0.0
         rank = seconds if demand.streams or seconds < MAX_WAIT_SECONDS else math.inf
         until = self._failed_at + min(MAX_WAIT_SECONDS, (expires_at - self._failed_at) / 2)
-        return await self._cluster.trials.take_turn(demand, failures, rank, self._failed_at, until)
+        return await self._trials.take_turn(demand, failures, rank, self._failed_at, until)
 
     def list_endangered(self) -> list[str]:
         """Return the instances on which the request is at a critical point."""
@@ -290,39 +320,39 @@ class Suspicion:
         self._samples = None
         if subject is None or not (self._key or self._failed_at > -math.inf):
             return
-        self._cluster.trials.suspects.discard(self)
+        self._trials.suspects.discard(self)
         if is_complete and not self._has_relayed_crash:
-            self._cluster.crash_records.remove(self._key)
+            self._crash_records.remove(self._key)
         elif self._failed:
             with contextlib.suppress(ValueError):  # A cancelled sample can outlive the buffer of its request.
-                self._recording = self._cluster.spawn(self._record(self._build_key(subject), subject.tenant))
+                self._recording = self._spawn(self._record(self._build_key(subject), subject.tenant))
 
     async def wait_until_recorded(self, deadline: float) -> None:
         """Return once the client of a failed request can be told, because any router would recognize its retry."""
         if self._recording is None:
             return
-        now = self._cluster.clock.now
+        now = self._clock.now
         await asyncio.wait((self._recording,), timeout=min(_CHECK_SECONDS, deadline - now()))
-        if self.is_suspect and self._cluster.peers.has_any():
+        if self.is_suspect and self._peers.has_any():
             await asyncio.sleep(min(SHARING_SECONDS, deadline - now()))
 
     def _fail_visit(self, name: str) -> None:
         visit = self._visits.pop(name, None)
         if visit is None or visit.engine.is_leaving or self.subject is None:
             return
-        self._failed_at = self._cluster.clock.now()
+        self._failed_at = self._clock.now()
         visit.point = self._advance(visit.point)
         visit.seconds = self._failed_at - visit.started_at
         self._failed.append(visit)
         if self._samples and self not in self._samples.failed:
             self._samples.failed.append(self)
-        self._cluster.trials.suspects.add(self)
+        self._trials.suspects.add(self)
 
     async def _record(self, key: str, tenant: str) -> None:
         await self._examine(_QUICK_CHECK_SECONDS)
         if lost := [each.name for each in self._failed if each.fate is not Fate.ALIVE]:
             num_crashes = max(MAX_CRASHES, self._num_recorded + 1) if self._is_guilty(Fate.DEAD) else 1
-            self._cluster.crash_records.put(key, tenant, lost[-1], num_crashes)
+            self._crash_records.put(key, tenant, lost[-1], num_crashes)
 
     async def _examine(self, seconds: float) -> None:
         await asyncio.gather(*(each.examine(seconds) for each in self._failed))
@@ -348,11 +378,11 @@ class Suspicion:
         return self.subject.count_streamed() if self.subject else 0
 
     def _build_key(self, subject: Subject) -> str:
-        self._key = self._key or self._cluster.crash_records.build_key(subject.tenant, subject.compute_digest())
+        self._key = self._key or self._crash_records.build_key(subject.tenant, subject.compute_digest())
         return self._key
 
     def _refuse(self, outcome: str, why: str) -> FatalRequestError:
-        self._cluster.metrics.counter("suspects").labels(outcome).inc()
+        self._metrics.counter("suspects").labels(outcome).inc()
         hint = f"Do not repeat it; routers refuse it for {KEPT_MINUTES} minutes. The engines' logs may name the cause."
         return FatalRequestError("the request may have crashed two engines", where=Where(Stage.ADMISSION), why=why, hint=hint)
 

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
 
+from kvferry.router.admission.gate import Gate
+from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.request import patience
-from kvferry.router.request.record import RunRecord
+from kvferry.router.request.lifecycle import Rules
+from kvferry.router.request.outputs import OutputProgress, OutputQueue
+from kvferry.router.request.permit import Permit
+from kvferry.router.request.position import Position
 
 # A stream reports its progress at each check, which must be in time for the requests that wait behind it.
 _CHECKS_PER_TIMEOUT = 4
@@ -20,15 +26,35 @@ class RequestTimeout:
             stalled.
     """
 
-    def __init__(self, record: RunRecord, idle_seconds: float) -> None:
+    def __init__(
+        self,
+        idle_seconds: float,
+        *,
+        arrived: float,
+        now: Callable[[], float],
+        permit: Permit,
+        position: Position,
+        progress: OutputProgress,
+        queue: OutputQueue[Any],
+        rules: Rules,
+        gate: Gate,
+        running: RunningClock,
+    ) -> None:
         self.idle_seconds = idle_seconds
-        self._record = record
-        self._waited_until = record.arrived  # The time until then was spent behind other requests, and does not count as idle.
+        self._arrived = arrived
+        self._now = now
+        self._permit = permit
+        self._position = position
+        self._progress = progress
+        self._queue = queue
+        self._rules = rules
+        self._gate = gate
+        self._running = running
+        self._waited_until = arrived  # The time until then was spent behind other requests, and does not count as idle.
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, on_expiry: Callable[[], None]) -> None:
-        record = self._record
-        self._schedule(min(record.rules.deadline, record.arrived + self.idle_seconds), on_expiry)
+        self._schedule(min(self._rules.deadline, self._arrived + self.idle_seconds), on_expiry)
 
     def cancel(self) -> None:
         if self._timer:
@@ -36,48 +62,45 @@ class RequestTimeout:
 
     def seconds_left(self) -> float:
         """Return the time until the request times out unless it makes progress. Always positive, as gRPC requires."""
-        return max(self.find_expiry() - self._record.now(), 0.001)
+        return max(self.find_expiry() - self._now(), 0.001)
 
     def count_silence(self) -> float:
         """Return the time since the client's last output, or since the request arrived."""
-        return self._record.now() - self._record.progress.last_visible_at
+        return self._now() - self._progress.last_visible_at
 
     def note_progress(self, seconds_ago: float = 0.0) -> None:
         """Restart the idle timeout at a token that the engine has generated, whether or not the client sees it."""
-        self._record.progress.note_progress(self._record.now() - seconds_ago)
+        self._progress.note_progress(self._now() - seconds_ago)
 
     def find_expiry(self) -> float:
         """Return when the request times out unless it makes progress."""
-        record = self._record
-        progressed_at = record.arrived if record.position.pair is None else self._find_progress()
-        if record.cluster.gate.is_patient:
-            admitted_at = min(record.permit.admitted_at, record.now())
+        progressed_at = self._arrived if self._position.pair is None else self._find_progress()
+        if self._gate.is_patient:
+            admitted_at = min(self._permit.admitted_at, self._now())
             progressed_at = max(progressed_at, admitted_at, self._waited_until)
-        lost_seconds = record.cluster.running.count_lost(progressed_at)
-        return min(record.rules.deadline, progressed_at + self.idle_seconds + lost_seconds)
+        lost_seconds = self._running.count_lost(progressed_at)
+        return min(self._rules.deadline, progressed_at + self.idle_seconds + lost_seconds)
 
     def _find_progress(self) -> float:
-        record = self._record
-        progressed_at = max(record.progress.last_token_at, record.position.find_progress(), record.queue.consumed_at)
-        if record.queue.is_producer_blocked:
-            return max(progressed_at, record.progress.get_read_at())
+        progressed_at = max(self._progress.last_token_at, self._position.find_progress(), self._queue.consumed_at)
+        if self._queue.is_producer_blocked:
+            return max(progressed_at, self._progress.get_read_at())
         return progressed_at
 
     def _schedule(self, expires_at: float, on_expiry: Callable[[], None]) -> None:
-        seconds = expires_at - self._record.now()
-        if self._record.cluster.gate.is_patient:
+        seconds = expires_at - self._now()
+        if self._gate.is_patient:
             seconds = min(seconds, self.idle_seconds / _CHECKS_PER_TIMEOUT)
         self._timer = asyncio.get_running_loop().call_later(max(seconds, 0.001), self._check, on_expiry)
 
     def _check(self, on_expiry: Callable[[], None]) -> None:
-        record = self._record
-        record.progress.recall()
-        flight = record.position.feedback.flight
-        patience.note_output(flight, record.progress.last_token_at)
-        if not record.queue.is_producer_blocked:
+        self._progress.recall()
+        flight = self._position.feedback.flight
+        patience.note_output(flight, self._progress.last_token_at)
+        if not self._queue.is_producer_blocked:
             self._waited_until = max(self._waited_until, patience.find_progress(flight))
         expires_at = self.find_expiry()
-        if record.now() < expires_at:
+        if self._now() < expires_at:
             self._schedule(expires_at, on_expiry)
         else:
             on_expiry()

@@ -101,7 +101,7 @@ class Tracking:
         self.clock = ManualClock()
         self.metrics = Metrics()
         self.flushes = True
-        self.ledger = MissLedger(SimpleNamespace(clock=self.clock, metrics=self.metrics))
+        self.ledger = MissLedger(clock=self.clock, metrics=self.metrics, channels=None, registry=None, spawn=None)
 
     def dispatch(self, path, raw, monitor, *, drops_billing=False, rank=None):
         """Return a function that takes the engine's counts and response, and returns the request's misses."""

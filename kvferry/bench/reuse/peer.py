@@ -107,11 +107,12 @@ async def _open_backend(target: str) -> AsyncIterator[tuple[Directory, Reference
     clock = SystemClock()
     metrics = Metrics()
     channels = Channels(clock, _TIMEOUT_SECONDS)
-    backend = ReferenceBackend(Cluster(directory, channels, clock, metrics))
+    cluster = Cluster(directory, channels, clock, metrics)
+    backend = ReferenceBackend(cluster)
     try:
         yield directory, backend
     finally:
-        await backend.cluster.close()
+        await cluster.close()
         await directory.close()
 
 
@@ -160,7 +161,7 @@ async def _measure_row(
 async def _generate(
     backend: ReferenceBackend, pair: Pair, namespace: Namespace, prompt: tuple[int, ...], max_tokens: int
 ) -> _Turn:
-    now = backend.cluster.clock.now()
+    now = backend.clock.now()
     sampling = SamplingParams(max_tokens=max_tokens, ignore_eos=True)
     job = Job(f"reuse-{namespace}-{len(prompt)}", pair.model, namespace, prompt, sampling, (), True, now, now + _TIMEOUT_SECONDS)
     request = backend.create_run(job, only=pair)

@@ -63,7 +63,7 @@ async def measure_decisions(placement: Placement, num_instances: int, num_decisi
     thresholds = gc.get_threshold()
     gc.set_threshold(MAX_YOUNG_OBJECTS)  # As in a router.
     try:
-        times = sorted(await _time_decisions(backend, clock, num_decisions, has_stores=has_stores))
+        times = sorted(await _time_decisions(cluster, backend, clock, num_decisions, has_stores=has_stores))
     finally:
         gc.set_threshold(*thresholds)
     p99 = times[math.ceil(0.99 * num_decisions) - 1]
@@ -76,8 +76,9 @@ def _describe_store(node: NodeInfo) -> NodeInfo:
     return replace(node, address=address, worker=worker, engine=None, sidecar=node.address.node)
 
 
-async def _time_decisions(backend: VllmBackend, clock: ManualClock, num_decisions: int, *, has_stores: bool) -> list[float]:
-    cluster = backend.cluster
+async def _time_decisions(
+    cluster: Cluster, backend: VllmBackend, clock: ManualClock, num_decisions: int, *, has_stores: bool
+) -> list[float]:
     seconds = []
     prefilling = deque[Flight]()
     decoding = deque[Flight]()

@@ -76,7 +76,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._is_decoding = self._has_output = False
         self._is_emitting = False
         self._has_token = False  # Before the first token, every event passes through the run, which measures the TTFT.
-        self._now = backend.cluster.clock.now
+        self._now = backend.clock.now
         self._opening = b""  # Events that wait for the first output.
         self._report: asyncio.Future[HandoffReport | None] | None = None
 

@@ -27,6 +27,7 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.marks import Sampler
 from kvferry.router.backends.proxy.miss_tracking import MissLedger
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.resume.moves import Mover
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper
 from kvferry.router.cluster import Cluster
@@ -60,19 +61,55 @@ class ProxyBackend(ABC, Generic[M]):
     engine: ClassVar[str]
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
-        self.cluster = cluster
+        self.clock = cluster.clock
+        self.drivers = cluster.drivers
+        self.ids = cluster.ids
+        self.peers = cluster.peers
+        self.registry = cluster.registry
+        self.rng = cluster.rng
+        self.scheduler = cluster.scheduler
+        self.spawn = cluster.spawn
+        self._catalog = cluster.catalog
+        self._channels = cluster.channels
+        self._count_handoff = cluster.count_handoff
+        self._evidence = cluster.evidence
+        self._is_own_fault = cluster.is_own_fault
+        self._rank_history = cluster.rank_history
+        self._require_listing = cluster.require_listing
+        self._shared = cluster.shared
+        self._suspensions = cluster.suspensions
+        self._cluster = cluster  # Only for the released attribute ``cluster``.
         self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
         cluster.flights.route_listeners.append(self._record_route)
-        self.misses = MissLedger(cluster)
+        self.misses = MissLedger(
+            channels=cluster.channels,
+            clock=cluster.clock,
+            metrics=cluster.metrics,
+            registry=cluster.registry,
+            spawn=cluster.spawn,
+        )
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
-        self.adapters = AdapterKeeper(cluster, self.engine, self.monitors)
-        self.aborts = AbortTracker(cluster, self.engine, self._send_abort)
+        self.adapters = AdapterKeeper(
+            self.engine, self.monitors, clock=cluster.clock, peers=cluster.peers, registry=cluster.registry, shared=cluster.shared
+        )
+        self.aborts = AbortTracker(
+            self.engine, self._send_abort, erased=cluster.erased, ids=cluster.ids, shared=cluster.shared, spawn=cluster.spawn
+        )
         self.sampler: Sampler | None = None
-        self.mover = Mover(cluster, self.monitors)
+        self.mover = Mover(
+            self.monitors,
+            clock=cluster.clock,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            scheduler=cluster.scheduler,
+            spawn=cluster.spawn,
+        )
         self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
         self._watches: dict[str, asyncio.Future[None]] = {}  # Health checks of instances that have left but still decode.
-        self.withdrawals = WithdrawalKeeper(cluster, self.engine, self.monitors)
+        self.withdrawals = WithdrawalKeeper(
+            self.engine, self.monitors, clock=cluster.clock, registry=cluster.registry, shared=cluster.shared, spawn=cluster.spawn
+        )
         self._names: dict[str, str] = {}  # By URL.
         self._static: dict[str, Role] = {}
         self._absent_since: dict[str, float] = {}
@@ -87,6 +124,12 @@ class ProxyBackend(ABC, Generic[M]):
         for url in (*config.decode, *config.prefill) if config.engine.value == self.engine else ():
             role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
             self._static[self._ensure_monitor(url, role).client.name] = role
+
+    def create_rank_assignment(self, monitors: Mapping[str, ProxyMonitor]) -> RankAssignment:
+        return RankAssignment(monitors, clock=self.clock, rank_history=self._rank_history)
+
+    def to_fleet_time(self, local_time: float) -> float:
+        return self._shared.to_fleet_time(local_time)
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
         """Return the configured and the announced instances, except those that were drained.
@@ -108,7 +151,7 @@ class ProxyBackend(ABC, Generic[M]):
                 monitor.apply_announcement(node, engine.worker, self._static.get(monitor.client.name, engine.worker.role))
                 self._drained.discard(monitor.client.name)
         instances = []
-        now = self.cluster.clock.now()
+        now = self.clock.now()
         for name, monitor in list(self.monitors.items()):
             known = monitor.instance.node
             sidecar = sidecars.get(known.address.node) if known else None
@@ -126,7 +169,7 @@ class ProxyBackend(ABC, Generic[M]):
             elif name in self._watches:
                 continue
             elif name in self.decoding.values():
-                self._watches[name] = self.cluster.spawn(self._watch_absent(monitor))
+                self._watches[name] = self.spawn(self._watch_absent(monitor))
             elif now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS and name not in self._static:
                 self._forget(name)
         self.withdrawals.apply()
@@ -139,13 +182,13 @@ class ProxyBackend(ABC, Generic[M]):
 
     def suspend(self, pair: Pair, error: KvferryError, seconds: float) -> None:
         """Take a pair out of service for at least ``seconds``."""
-        self.cluster.suspensions.add(pair, error, seconds)
-        self.cluster.report_failure(pair, error)
+        self._suspensions.add(pair, error, seconds)
+        self._evidence.report_failure(pair, error)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Merge the decode instances' lists, asking one instance per distinct set of models so that it checks the API key."""
         groups: dict[object, list[M]] = {}
-        for record in sorted(self.cluster.registry.records.values(), key=lambda record: not record.is_ready):
+        for record in sorted(self.registry.records.values(), key=lambda record: not record.is_ready):
             if (instance := record.instance).role.decodes and instance.name in self.monitors:
                 key = instance.name if ANY_MODEL in instance.models else instance.models
                 groups.setdefault(key, []).append(self.monitors[instance.name])
@@ -154,17 +197,17 @@ class ProxyBackend(ABC, Generic[M]):
             return 200, {"object": "list", "data": list(cards.values())}
         if refusal := next((result for result in results if result[0] < 500), None):
             return refusal
-        why = explain_with_refusal(self.cluster.registry.nodes())
+        why = explain_with_refusal(self.registry.nodes())
         raise NoWorkersError("no decode instance is available", where=Where(stage=Stage.DECODE), why=why, hint="See /ready.")
 
     def resolve_model(self, name: str) -> str:
         """Return ``name``, or the first decode instance's base model if the request names none."""
-        decodes = () if name else self.cluster.registry.find_standalone(ANY_MODEL, self.engine)
+        decodes = () if name else self.registry.find_standalone(ANY_MODEL, self.engine)
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
 
     async def tokenize(self, body: Mapping[str, Any]) -> list[int]:
         """Tokenize an operator's text on the least loaded instance of its model. Raises KvferryError."""
-        records = [each for name, each in self.cluster.registry.records.items() if name in self.monitors and each.is_ready]
+        records = [each for name, each in self.registry.records.items() if name in self.monitors and each.is_ready]
         if not (serving := [each for each in records if {body["model"], ANY_MODEL}.intersection(each.instance.models)]):
             raise NoWorkersError("no instance is ready to tokenize the text", hint="Give token IDs or a key instead.")
         client = self.monitors[min(serving, key=lambda each: each.load).instance.name].client
@@ -185,27 +228,27 @@ class ProxyBackend(ABC, Generic[M]):
         In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
         Raises NoWorkersError if the model has lost its instances, or if the router may not know of them yet.
         """
-        registry = self.cluster.registry
+        registry = self.registry
         await self.adapters.ensure_loaded(model)
-        settling_seconds = self.cluster.catalog.get_settling_seconds(self.cluster.clock.now())
+        settling_seconds = self._catalog.get_settling_seconds(self.clock.now())
         if settling_seconds and model and not registry.is_known_model(model):
             await asyncio.sleep(settling_seconds)
-        now = self.cluster.clock.now()
+        now = self.clock.now()
         is_known = registry.serves(model, self.engine)
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
         if (key or not is_known) and now >= self._next_refresh[is_known]:
             self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)
-            self._refresh = self.cluster.spawn(self._list_each(key, only_protected=is_known))
+            self._refresh = self.spawn(self._list_each(key, only_protected=is_known))
         if not is_known and self._refresh is not None:
             await asyncio.shield(self._refresh)
         if model and not registry.serves(model, self.engine):
             is_expected = registry.is_away(model) or registry.is_changing(model, self.engine, now)
             if not (is_expected or self._may_serve_unlisted(model)):
-                self.cluster.require_listing(model)
+                self._require_listing(model)
 
     def _may_serve_unlisted(self, model: str) -> bool:
         """Return whether a request should try the decode instances whose models are unknown, such as for lack of a key."""
-        registry = self.cluster.registry
+        registry = self.registry
         if registry.is_absent(model) or not registry.serves(ANY_MODEL, self.engine):
             return False
         is_any_identified = bool(registry.known_models)
@@ -213,9 +256,9 @@ class ProxyBackend(ABC, Generic[M]):
 
     def request_report(self, prefill: M, name: RequestId, address: str) -> asyncio.Future[HandoffReport | None] | None:
         """Start fetching and counting a hand-off's report from the sidecar at ``address``, unless that recently failed."""
-        if self.cluster.clock.now() < prefill.reports_paused_until:
+        if self.clock.now() < prefill.reports_paused_until:
             return None
-        return self.cluster.spawn(self._get_report(prefill, name, address))
+        return self.spawn(self._get_report(prefill, name, address))
 
     async def close(self) -> None:
         for watch in self._watches.values():
@@ -225,17 +268,17 @@ class ProxyBackend(ABC, Generic[M]):
         await self._session.close()
 
     async def _get_report(self, prefill: M, name: RequestId, address: str) -> HandoffReport | None:
-        started = self.cluster.clock.now()
+        started = self.clock.now()
         try:
-            report = await rpc.call(self.cluster.channels.to(address), api.GET_HANDOFF, name, _CALL_SECONDS, address)
+            report = await rpc.call(self._channels.to(address), api.GET_HANDOFF, name, _CALL_SECONDS, address)
         except KvferryError as error:
             if error.where.stage is not None and error.where.peer != address:  # The hand-off failed, not this call.
-                self.cluster.count_handoff(error)
+                self._count_handoff(error)
             # A StaleGrantError only means that the decode instance requested no KV.
-            elif not (isinstance(error, StaleGrantError) or self.cluster.is_own_fault(error, started)):
-                prefill.reports_paused_until = self.cluster.clock.now() + _REPORT_PAUSE_SECONDS
+            elif not (isinstance(error, StaleGrantError) or self._is_own_fault(error, started)):
+                prefill.reports_paused_until = self.clock.now() + _REPORT_PAUSE_SECONDS
             return None
-        self.cluster.count_handoff(report)
+        self._count_handoff(report)
         return report
 
     async def _watch_absent(self, monitor: M) -> None:
@@ -245,21 +288,21 @@ class ProxyBackend(ABC, Generic[M]):
         """
         name = monitor.client.name
         try:
-            while name in self.decoding.values() and name not in self.cluster.registry.records:
+            while name in self.decoding.values() and name not in self.registry.records:
                 with surviving("health checks"), contextlib.suppress(KvferryError):
                     await self.probe(Pair(monitor.instance, monitor.instance))
                 await asyncio.sleep(_ABSENT_CHECK_SECONDS)
         finally:
             del self._watches[name]
-        if name not in self.cluster.registry.records:
-            self._absent_since.setdefault(name, self.cluster.clock.now())
+        if name not in self.registry.records:
+            self._absent_since.setdefault(name, self.clock.now())
 
     def _record_route(self, route: Route) -> None:
         """Add another router's request to the routing history."""
         if self.history is not None:
             self.history.record(route.prefixes, route.names)
             for name, rank in route.ranks.items():
-                self.cluster.rank_history.record(name, route.prefixes, rank)
+                self._rank_history.record(name, route.prefixes, rank)
 
     def _move_requests(self, checked: M) -> None:
         """Go on emptying the instances that are leaving, after a health check has shown whether one is, or has room."""
@@ -267,7 +310,7 @@ class ProxyBackend(ABC, Generic[M]):
         self._sweep()
 
     def _sweep(self) -> None:
-        self.mover.sweep(self._drained | self._stopping | self.cluster.registry.withdrawn)
+        self.mover.sweep(self._drained | self._stopping | self.registry.withdrawn)
 
     def _follow_static_drain(self, name: str, sidecar: NodeInfo | None) -> None:
         """Share the drain of an instance that a flag names. Its sidecar exits, so a later router could not learn of it."""
@@ -308,12 +351,12 @@ class ProxyBackend(ABC, Generic[M]):
         self._names = {url: each for url, each in self._names.items() if each != name}
         self._drained.discard(name)
         self._stopping.discard(name)
-        self.cluster.registry.withdrawn.discard(name)
-        self.cluster.suspensions.lift(name)
+        self.registry.withdrawn.discard(name)
+        self._suspensions.lift(name)
         del self._absent_since[name]
 
     async def _list_each(self, headers: Mapping[str, str], *, only_protected: bool) -> None:
-        records = self.cluster.registry.records
+        records = self.registry.records
         ready = [each for name, each in self.monitors.items() if name in records and records[name].is_ready]
         await asyncio.gather(*(_list_first([each], headers) for each in ready if each.requires_key or not only_protected))
 

@@ -49,7 +49,7 @@ def find_too_short(backend: ProxyBackend[ProxyMonitor], demand: Demand, *, has_o
 def _list_contexts(backend: ProxyBackend[ProxyMonitor], demand: Demand, side: int) -> dict[str, float]:
     """Return the known context lengths of the ready prefill (side 0) or decode (side 1) instances."""
     contexts = {}
-    for name in backend.cluster.registry.list_ready(demand.model, demand.engine, side):
+    for name in backend.registry.list_ready(demand.model, demand.engine, side):
         monitor = backend.monitors.get(name)
         if monitor and monitor.max_context_tokens < math.inf:
             contexts[name] = monitor.max_context_tokens
@@ -58,6 +58,6 @@ def _list_contexts(backend: ProxyBackend[ProxyMonitor], demand: Demand, side: in
 
 def _estimate_prompt(backend: ProxyBackend[ProxyMonitor], demand: Demand, name: str) -> float:
     """Return a generous estimate of the prompt's tokens on the instance ``name``."""
-    profile = backend.cluster.scheduler.get_profile(backend.monitors[name].instance)
+    profile = backend.scheduler.get_profile(backend.monitors[name].instance)
     num_tokens = demand.prompt_tokens or demand.prompt_bytes * profile.tokens_per_byte.value
     return _PROMPT_MARGIN * max(num_tokens, demand.num_media * TOKENS_PER_MEDIUM)

@@ -13,12 +13,14 @@ from functools import partial
 
 import msgspec
 
+from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting, surviving
 from kvferry.errors import ConfigError
+from kvferry.kvstore.directory import Directory
 from kvferry.router import native
-from kvferry.router.cluster import Cluster
 from kvferry.router.misses.history import Note, PromptHistory
-from kvferry.router.shared.state import DAY
+from kvferry.router.shared.cipher import Cipher
+from kvferry.router.shared.state import DAY, SharedState
 from kvferry.router.shared.streams import PROMPTS_KEY, Pump, Stream, open_stream
 
 _MAX_STREAM_BYTES = 16 << 20
@@ -43,14 +45,15 @@ _decode_notes = msgspec.msgpack.Decoder(list[Note]).decode
 class PromptExchange:
     """One router's end of the stream. Create it before the first exchange of the shared state, which brings the fleet's seed."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, *, cipher: Cipher, clock: Clock, directory: Directory, shared: SharedState) -> None:
         self.history = PromptHistory(secrets.randbits(64))
-        self._cluster = cluster
-        self._shared = cluster.shared
+        self._cipher = cipher
+        self._directory = directory
+        self._shared = shared
         self._last_numbers: dict[str, int] = {}  # By router.
         self._num_batches = 0
         self._mean_bytes = _MAX_STREAM_BYTES / _MAX_BATCHES
-        self._pump = Pump(cluster.clock, cluster.shared.faults)
+        self._pump = Pump(clock, shared.faults)
         self._has_synced = asyncio.Event()
         self._seeds = self._shared.add_topic("prompt_seeds", int, _SEED_SECONDS, 1)
         # The version decreases with time, so the oldest router's seed wins.
@@ -59,7 +62,7 @@ class PromptExchange:
 
     async def run(self) -> None:
         """Send and receive until cancelled. An embedded directory has only one router."""
-        stream = open_stream(self._cluster.directory, PROMPTS_KEY)
+        stream = open_stream(self._directory, PROMPTS_KEY)
         if stream is None or native.prompts is None:
             return
         has_notes = asyncio.Event()
@@ -95,8 +98,8 @@ class PromptExchange:
             await stream.append(batch)
 
     def _encode(self, batch: _Batch) -> bytes:
-        if self._cluster.cipher.has_secret:
-            batch.encrypted_notes = self._cluster.cipher.encrypt(msgspec.msgpack.encode(batch.notes))
+        if self._cipher.has_secret:
+            batch.encrypted_notes = self._cipher.encrypt(msgspec.msgpack.encode(batch.notes))
             batch.notes = []
         return msgspec.msgpack.encode(batch)
 
@@ -119,6 +122,6 @@ class PromptExchange:
         if len(self._last_numbers) > _MAX_ROUTERS:
             del self._last_numbers[next(iter(self._last_numbers))]
         if batch.encrypted_notes:
-            batch.notes = _decode_notes(self._cluster.cipher.decrypt(batch.encrypted_notes))
+            batch.notes = _decode_notes(self._cipher.decrypt(batch.encrypted_notes))
         for note in batch.notes:
             self.history.receive(batch.router, note, self._shared.to_fleet_time(0))

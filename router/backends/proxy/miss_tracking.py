@@ -13,13 +13,17 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.hit_counts import HitCount
+from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
 from kvferry.router import native
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.misses import diagnostics
 from kvferry.router.misses.attribution import Circumstances, attribute, estimate_reusable
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
@@ -59,8 +63,12 @@ class MissLedger:
 
     is_enabled = native.prompts is not None
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
+    def __init__(self, *, channels: Channels, clock: Clock, metrics: Metrics, registry: Registry, spawn: Spawn) -> None:
+        self.clock = clock
+        self.registry = registry
+        self._channels = channels
+        self._metrics = metrics
+        self._spawn = spawn
         self.history = PromptHistory(secrets.randbits(64))
         self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
@@ -112,7 +120,7 @@ class MissLedger:
             misses = [Miss(*each) for each in counts.items()]
             totals += [(model, each) for each in misses]
             for cause, num_tokens, _ in hide_other_tenants(misses):  # Reading the metrics needs no key.
-                self.cluster.metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
+                self._metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
         self._uncollected.clear()
         return totals
 
@@ -130,11 +138,11 @@ class MissLedger:
         if self._num_lookups < 1:
             return None
         self._num_lookups -= 1
-        return self.cluster.spawn(self._get_lookup(address, RequestId(request)))
+        return self._spawn(self._get_lookup(address, RequestId(request)))
 
     async def _get_lookup(self, address: str, request: RequestId) -> Sequence[LookupPart]:
         try:
-            lookups = await rpc.call(self.cluster.channels.to(address), api.GET_LOOKUPS, request, _LOOKUP_SECONDS, address)
+            lookups = await rpc.call(self._channels.to(address), api.GET_LOOKUPS, request, _LOOKUP_SECONDS, address)
         except KvferryError:
             return ()
         return lookups[-1].parts if lookups else ()
@@ -203,7 +211,7 @@ class MissTracker:
         visit.instance = label
         visit.rank = rank
         visit.decode = decode
-        self._dispatched_at = self._ledger.cluster.clock.now()
+        self._dispatched_at = self._ledger.clock.now()
         self._counts = None
         self._hits = None
         self._lookup = None
@@ -227,7 +235,7 @@ class MissTracker:
             self._counts = usage.count(found or usage.find_trailing_usage(response) or {})
         except (ValueError, TypeError, AttributeError, OverflowError):
             self._counts = None
-        visit.ready_at = visit.used_at = self._ledger.cluster.clock.now()
+        visit.ready_at = visit.used_at = self._ledger.clock.now()
         visit.num_computed = monitor.num_computed + self._ledger.history.count_foreign(visit.instance)
         self._ledger.history.note_change(self._number, visit)
         if monitor.store and self._read_counts():
@@ -281,7 +289,7 @@ class MissTracker:
         if visit.ready_at == math.inf and (
             run.progress.first_token_at is not None or run.stats.prompt_tokens
         ):  # There was no hand-off.
-            visit.used_at = self._ledger.cluster.clock.now()
+            visit.used_at = self._ledger.clock.now()
             visit.ready_at = run.progress.first_token_at or visit.used_at
         visit.num_output = run.stats.completion_tokens
         visit.weights = digest_small(monitor.weights) if monitor.weights else None
@@ -360,7 +368,7 @@ class MissTracker:
 
     def _find_better_instance(self, flight: Flight, seen: Circumstances) -> None:
         """Note the prefill instance that cached the most of the prompt, unless it is the chosen one."""
-        records = self._ledger.cluster.registry.records
+        records = self._ledger.registry.records
         best_ratio = flight.demand.hit_ratios.get(self._monitor.instance.name, 0.0)
         for name, ratio in flight.demand.hit_ratios.items():
             if ratio > best_ratio and name in records and records[name].instance.role.prefills:

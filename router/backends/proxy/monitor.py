@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic_core import from_json
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION
 from kvferry.common.protocol.withdrawals import STATUS_HEADER, KvStatus, parse_status
@@ -22,13 +23,15 @@ from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
-from kvferry.router.cluster import Cluster
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
+from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.ranks import RankLoads
+from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import DevicePath, Role
 
 __all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
@@ -76,7 +79,9 @@ class ProxyMonitor:
     liveness_path: ClassVar[str] = "/health"
     """A route that responds at once, and fails if the engine has died."""
 
-    def __init__(self, client: Client, role: Role, cluster: Cluster, engine: str) -> None:
+    def __init__(
+        self, client: Client, role: Role, engine: str, *, catalog: Catalog, clock: Clock, registry: Registry, scheduler: Scheduler
+    ) -> None:
         self.client = client
         self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine), standalone=True)
         self.adapters: list[str] = []
@@ -112,7 +117,10 @@ class ProxyMonitor:
         self._weight_version = ""
         self._listed_at = -math.inf
         self._down_at = -math.inf
-        self._cluster = cluster
+        self._catalog = catalog
+        self._clock = clock
+        self._registry = registry
+        self._scheduler = scheduler
         self._feed_refused_at = -math.inf
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
@@ -141,7 +149,7 @@ class ProxyMonitor:
                 self._rename_models(body["data"])
                 previous = self.instance.models
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
-                self._cluster.catalog.note_models(self.instance.kv_format.engine, self.instance.models, previous)
+                self._catalog.note_models(self.instance.kv_format.engine, self.instance.models, previous)
                 self.adapter_paths = {card["id"]: str(card.get("root")) for card in body["data"] if card.get("parent")}
                 self.adapters = list(self.adapter_paths)
                 self._read_context(body["data"])
@@ -161,7 +169,7 @@ class ProxyMonitor:
             async with running_timeout(seconds):
                 await self.client.fetch(self.liveness_path)
         except PeerUnavailableError:
-            self._down_at = self._cluster.clock.now()
+            self._down_at = self._clock.now()
             return False
         except (TimeoutError, OverloadedError):
             return None
@@ -191,11 +199,11 @@ class ProxyMonitor:
 
     @property
     def _is_fleet_large(self) -> bool:
-        return len(self._cluster.registry.records) > _MAX_SMALL_FLEET
+        return len(self._registry.records) > _MAX_SMALL_FLEET
 
     def _take_listing_turn(self) -> bool:
         """Return whether a routine check lists the models. A request for an unknown or a dropped model has them listed anyway."""
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         is_current = self._listed_at > max(self.reset_at, now - _LARGE_FLEET_MODELS_SECONDS)
         if self._is_fleet_large and is_current:
             return False
@@ -219,13 +227,14 @@ class ProxyMonitor:
 
     def _follow_feed(self, num_ranks: int) -> bool:
         """Subscribe to the feed of each rank, and return whether the instance serves them."""
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         if self.mirror is not None:
             self._feed_refused_at = max(self._feed_refused_at, self.mirror.ranks[0].refused_at)
         was_refused = self.mirror is not None and self._feed_refused_at > max(self.reset_at, now - _FEED_RETRY_SECONDS)
         if Feature.RUNS not in self.features or self.requires_key or was_refused:
             return False
-        self._follow_events(list_feeds(num_ranks), partial(FeedMirror, self.client, self._cluster, self.instance.role))
+        create_mirror = partial(FeedMirror, self.client, self.instance.role, clock=self._clock, registry=self._registry)
+        self._follow_events(list_feeds(num_ranks), create_mirror)
         return True
 
     def _follow_events(self, endpoints: list[str], create: Callable[[str, EngineCache], CacheMirror] = CacheMirror) -> None:
@@ -239,19 +248,18 @@ class ProxyMonitor:
     def _report_load(self, num_requests: Sequence[int], capacity_tokens: int) -> None:
         """Apply the number of running and waiting requests of each data-parallel rank, and the capacity of all together."""
         name = self.client.name
-        cluster = self._cluster
         self.rank_loads.report(num_requests)
         for rank in self.cache.ranks:
             rank.num_blocks = self.cache.num_blocks // len(self.cache.ranks)
-        if record := cluster.registry.records.get(name):
+        if record := self._registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
             record.backlog.used_tokens = self.cache.usage * capacity_tokens
-        cluster.scheduler.report_engine_load(name, sum(num_requests), cluster.clock.now(), capacity_tokens)
+        self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
 
     def _report_batch(self, report: BatchReport) -> None:
         if report.has_worked:
-            self.worked_at = self._cluster.clock.now()
-        self._cluster.scheduler.report_batch(self.client.name, report, self._cluster.clock.now())
+            self.worked_at = self._clock.now()
+        self._scheduler.report_batch(self.client.name, report, self._clock.now())
 
     def _update(self, **changes: Any) -> None:
         if any(getattr(self.instance, name) != value for name, value in changes.items()):
@@ -261,4 +269,4 @@ class ProxyMonitor:
             self.weights = fingerprint
         else:
             self.weights = self._weight_version or fingerprint
-        self._cluster.registry.update_instance(self.instance, self._cluster.clock.now())
+        self._registry.update_instance(self.instance, self._clock.now())

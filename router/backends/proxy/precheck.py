@@ -89,7 +89,7 @@ class Precheck:
     async def _plan(self, demand: Demand) -> None:
         """Check the request now if it is expected to exceed the context, and otherwise schedule its check."""
         call = self._request.call
-        names = self._backend.cluster.registry.list_ready(demand.model, demand.engine, side=1)
+        names = self._backend.registry.list_ready(demand.model, demand.engine, side=1)
         monitor = self._backend.monitors.get(names[0]) if names else None
         if monitor is None or monitor.max_context_tokens == math.inf or call.path not in _PATHS:
             return
@@ -109,7 +109,7 @@ class Precheck:
         self._pending = asyncio.get_running_loop().call_later(seconds, self._start_check, demand, is_doubtful)
 
     def _expects_overflow(self, demand: Demand, monitor: ProxyMonitor) -> bool:
-        tokens_per_byte = self._backend.cluster.scheduler.get_profile(monitor.instance).tokens_per_byte.value
+        tokens_per_byte = self._backend.scheduler.get_profile(monitor.instance).tokens_per_byte.value
         num_tokens = demand.prompt_tokens or demand.prompt_bytes * tokens_per_byte
         if self._is_sglang:  # A recent vLLM shortens the output instead.
             num_tokens += demand.max_output_tokens
@@ -117,12 +117,11 @@ class Precheck:
 
     def _choose_instance(self, demand: Demand) -> ProxyMonitor | None:
         """Return a decode instance with the longest context, if possible one that renders every API."""
-        cluster = self._backend.cluster
 
         def rank(monitor: ProxyMonitor) -> tuple[float, bool, float]:
-            return monitor.max_context_tokens, Feature.RENDER in monitor.features, cluster.rng.random()
+            return monitor.max_context_tokens, Feature.RENDER in monitor.features, self._backend.rng.random()
 
-        names = cluster.registry.list_ready(demand.model, demand.engine, side=1)
+        names = self._backend.registry.list_ready(demand.model, demand.engine, side=1)
         monitors = [self._backend.monitors[name] for name in names if name in self._backend.monitors]
         return max(monitors, key=rank, default=None)
 
@@ -134,7 +133,7 @@ class Precheck:
     def _start_check(self, demand: Demand, is_doubtful: bool) -> None:
         if self._is_waiting() and (monitor := self._choose_instance(demand)):
             turns = monitor.urgent_checks if is_doubtful else monitor.routine_checks
-            self._pending = self._backend.cluster.spawn(self._interrupt_if_refused(demand, monitor, turns))
+            self._pending = self._backend.spawn(self._interrupt_if_refused(demand, monitor, turns))
 
     async def _interrupt_if_refused(self, demand: Demand, monitor: ProxyMonitor, turns: asyncio.Semaphore) -> None:
         refusal = await self._check(demand, monitor, turns)

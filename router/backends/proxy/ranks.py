@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
+from kvferry.clock import Clock
 from kvferry.errors import Where
 from kvferry.router.backends.proxy.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import RolloutError
 from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
+from kvferry.router.scheduling.ranks import RankHistory
 
 __all__ = ["RANK_HEADER", "RankAssignment"]
 
@@ -32,9 +33,10 @@ class RankAssignment:
         ranks: By instance name. An instance is absent if it has only one rank, or if its engine chooses.
     """
 
-    def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
+    def __init__(self, monitors: Mapping[str, ProxyMonitor], *, clock: Clock, rank_history: RankHistory) -> None:
         self.ranks: dict[str, int] = {}
-        self._cluster = cluster
+        self._clock = clock
+        self._rank_history = rank_history
         self._monitors = monitors
         self._chosen: set[str] = set()  # The instances whose rank the client has not named.
         self._counted: set[str] = set()
@@ -46,7 +48,7 @@ class RankAssignment:
                 continue
             if named[name] is not None:
                 rank = next((each for each in range(len(loads)) if str(each) == str(named[name])), None)
-            elif self._cluster.clock.now() >= monitor.refuses_ranks_until:
+            elif self._clock.now() >= monitor.refuses_ranks_until:
                 decode_weight = flight.decode_hit_weight if monitor.has_prefix_cache else 0.0
                 weight = flight.prefill_hit_weight if name == flight.pair.prefill.name else decode_weight
                 rank = loads.choose(self._estimate_hits(name, flight.demand, prefixes), weight)
@@ -57,7 +59,7 @@ class RankAssignment:
                 self.ranks[name] = rank
                 self._counted.add(name)
                 loads.acquire(rank)
-                self._cluster.rank_history.record(name, prefixes, rank)
+                self._rank_history.record(name, prefixes, rank)
 
     def follow(self, mark: Mark) -> None:
         """Use the ranks that an audit has chosen, if it has, and let it know which ranks have its sketches."""
@@ -79,13 +81,13 @@ class RankAssignment:
         """Return an error that retries the request, if an instance's response refuses the rank that the router chose."""
         if name not in self._chosen or not _NO_SUCH_RANK.search(response):
             return None
-        self._monitors[name].refuses_ranks_until = self._cluster.clock.now() + _REFUSAL_SECONDS
+        self._monitors[name].refuses_ranks_until = self._clock.now() + _REFUSAL_SECONDS
         return RolloutError(f"the instance no longer has data-parallel rank {self.ranks[name]}", where=Where(peer=name))
 
     def _estimate_hits(self, name: str, demand: Demand, prefixes: Sequence[tuple[int, float]]) -> list[float]:
         """Return the fraction of the prompt that each rank caches. The history counts unless a rank's events are complete."""
         monitor = self._monitors[name]
-        hits = self._cluster.rank_history.match(name, prefixes, len(monitor.rank_loads))
+        hits = self._rank_history.match(name, prefixes, len(monitor.rank_loads))
         if (mirror := monitor.mirror) and len(mirror.ranks) == len(hits):
             size = mirror.block_size
             blocks = demand.block_hashes.get(size, ())

@@ -117,7 +117,9 @@ class ProxyRequest(ABC, Generic[B]):
             needs_grant=False,
         )
         only = call.audit.only if call.audit else None
-        self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived=arrived, idle_seconds=idle_seconds, only=only)
+        self.run: Run[bytes] = Run(
+            id_, self, rules, arrived=arrived, idle_seconds=idle_seconds, only=only, drivers=backend.drivers
+        )
         self.call = call
         self.status = 200
         self.headers: Mapping[str, str] = {}
@@ -139,7 +141,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.sampler = backend.sampler
         self.aborts = backend.aborts
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
-        has_adapter = isinstance(adapter, str) and backend.engine == SGLANG and backend.cluster.registry.is_known_model(adapter)
+        has_adapter = isinstance(adapter, str) and backend.engine == SGLANG and backend.registry.is_known_model(adapter)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
         self._prefixes: list[tuple[int, float]] = []
         self._conversation: Conversation | None = None
@@ -201,9 +203,8 @@ class ProxyRequest(ABC, Generic[B]):
                 self.recording = self._create_recording(pair)
         self.run.position.feedback.follow(self.recording.count_output, is_resumed=self.is_resumed)
         attempt = self._create_attempt(pair)
-        cluster = self._backend.cluster
-        if cluster.scheduler.outbox is not None:
-            cluster.scheduler.outbox.add_route(self._prefixes, pair.key, self._ranks, cluster.clock.now())
+        if self._backend.scheduler.outbox is not None:
+            self._backend.scheduler.outbox.add_route(self._prefixes, pair.key, self._ranks, self._backend.clock.now())
         if self.misses and not self.is_resumed:
             name = pair.prefill.name
             self.misses.dispatch(self.model, self._backend.monitors[name], pair.decode.label, self._ranks.get(name))
@@ -232,7 +233,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     def _read_priority(self) -> int:
         backend: ProxyBackend[ProxyMonitor] = self._backend
-        for name in backend.cluster.registry.list_ready(self._model, backend.engine, side=1):
+        for name in backend.registry.list_ready(self._model, backend.engine, side=1):
             if monitor := backend.monitors.get(name):
                 return monitor.priority_rule.rank(self.call.headers, self.call.body)
         return 0
@@ -242,7 +243,7 @@ class ProxyRequest(ABC, Generic[B]):
         call = self.call
         if pair.decode.can_resume:
             obstacle = self._find_trail_obstacle()
-            return Recording(obstacle) if obstacle else TrailRecording(Trail(self._backend.cluster.ids.draw(16)))
+            return Recording(obstacle) if obstacle else TrailRecording(Trail(self._backend.ids.draw(16)))
         obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
         return Recording(obstacle) if obstacle else TextRecording(call.body, self.dialect)
 
@@ -278,7 +279,7 @@ class ProxyRequest(ABC, Generic[B]):
             return demand
         hits = dict(demand.hit_ratios)
         for side in (0, 1):
-            names = self._backend.cluster.registry.list_ready(demand.model, demand.engine, side)
+            names = self._backend.registry.list_ready(demand.model, demand.engine, side)
             ratios = {name: demand.hit_ratios.get(name, 0.0) for name in names}
             min_ratio = max(ratios.values(), default=0.0) if is_looked_up else 0.0
             home = conversation.choose_home(name for name, ratio in ratios.items() if ratio >= min_ratio)

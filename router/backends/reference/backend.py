@@ -46,7 +46,13 @@ class ReferenceBackend:
         tokenizers: Tokenizers | None = None,
         max_failovers: int = 2,
     ) -> None:
-        self.cluster = cluster
+        self.clock = cluster.clock
+        self._channels = cluster.channels
+        self._drivers = cluster.drivers
+        self._get_directory_error = cluster.get_directory_error
+        self._registry = cluster.registry
+        self._spawn = cluster.spawn
+        self._cluster = cluster  # Only for the released attribute ``cluster``.
         self._index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
         self._tokenizers = tokenizers
         self._max_failovers = max_failovers
@@ -56,7 +62,7 @@ class ReferenceBackend:
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
         known = self._instances
         self._instances = {}
-        now = self.cluster.clock.now()
+        now = self.clock.now()
         self._models = {
             name: (each, min(end, now + _RETENTION_SECONDS)) for name, (each, end) in self._models.items() if end > now
         }
@@ -79,14 +85,27 @@ class ReferenceBackend:
         only: Pair | None = None,
     ) -> Run[Piece]:
         """Create the run of a job. ``text`` creates each attempt's detokenizer; ``only`` forces one attempt on that pair."""
-        return ReferenceRequest(job, self.cluster, self._index, text, idle_seconds, only, self._max_failovers).run
+        return ReferenceRequest(
+            job,
+            self._index,
+            text,
+            idle_seconds,
+            only,
+            self._max_failovers,
+            channels=self._channels,
+            clock=self.clock,
+            drivers=self._drivers,
+            get_directory_error=self._get_directory_error,
+            registry=self._registry,
+            spawn=self._spawn,
+        ).run
 
     async def probe(self, pair: Pair) -> HandoffReport:
         """Run a small request in a fresh namespace, so that nothing is cached and a hand-off must happen."""
         worker = pair.decode.worker
         await self._load_tokenizer(worker)
         length = min(2 * worker.layout.block_tokens + 1, min(worker.context, pair.prefill.worker.context) - _PROBE_TOKENS)
-        now = self.cluster.clock.now()
+        now = self.clock.now()
         job = Job(
             id=PROBE_PREFIX + secrets.token_hex(8),
             model=pair.model,
@@ -110,7 +129,7 @@ class ReferenceBackend:
         """Return the model's worker with the smallest context. Raises UnknownModelError, or NoWorkersError if there are none."""
         workers = self.list_workers()
         if not workers:
-            why = explain_with_refusal(self.cluster.registry.nodes())
+            why = explain_with_refusal(self._registry.nodes())
             raise NoWorkersError(
                 "no worker has been announced yet", where=Where(stage=Stage.ADMISSION), why=why, hint="See /ready."
             )
@@ -132,7 +151,7 @@ class ReferenceBackend:
 
     def list_workers(self) -> list[WorkerInfo]:
         """Return one worker for each current or recent model."""
-        return [worker for _, (worker, end) in sorted(self._models.items()) if end > self.cluster.clock.now()]
+        return [worker for _, (worker, end) in sorted(self._models.items()) if end > self.clock.now()]
 
     async def _load_tokenizer(self, worker: WorkerInfo) -> None:
         try:

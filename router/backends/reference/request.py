@@ -9,19 +9,23 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace
 
+from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.protocol.generation import Token
+from kvferry.common.supervisor import Spawn
 from kvferry.control import DecodeWork, OpenGrant, PrefillWork, RevokeGrant
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, Stage
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey, Fingerprint, block_keys
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.backends.reference.text import Piece, TextStream
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request import steps
+from kvferry.router.request.factory import DriverFactory
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.index import Index
@@ -45,12 +49,18 @@ class ReferenceRequest:
     def __init__(
         self,
         job: Job,
-        cluster: Cluster,
         index: Index | None,
         text: Callable[[], TextStream],
         idle_seconds: float,
         only: Pair | None,
         max_failovers: int,
+        *,
+        channels: Channels,
+        clock: Clock,
+        drivers: DriverFactory,
+        get_directory_error: Callable[[], KvferryError | None],
+        registry: Registry,
+        spawn: Spawn,
     ) -> None:
         rules = Rules(
             needs_decode=job.sampling.max_tokens > 1,
@@ -60,9 +70,15 @@ class ReferenceRequest:
             max_failovers=max_failovers,
         )
         self.job = job
-        self.run: Run[Piece] = Run(job.id, self, cluster, rules, arrived=job.arrived, idle_seconds=idle_seconds, only=only)
+        self.run: Run[Piece] = Run(
+            job.id, self, rules, arrived=job.arrived, idle_seconds=idle_seconds, only=only, drivers=drivers
+        )
         self.run.stats.prompt_tokens = len(job.prompt)
-        self._cluster = cluster
+        self._channels = channels
+        self._clock = clock
+        self._get_directory_error = get_directory_error
+        self._registry = registry
+        self._spawn = spawn
         self._index = index
         self._text = text
         self._tokens: list[Token] = []  # The output, of which `_num_resumed` tokens precede the current attempt.
@@ -72,8 +88,8 @@ class ReferenceRequest:
     async def prepare(self) -> Demand:
         job = self.job
         hits = dict[str, float]()
-        if self._index is not None and self._cluster.directory_error is None:
-            workers = [instance.worker for instance in self._cluster.registry.sample_formats(job.model)]
+        if self._index is not None and self._get_directory_error() is None:
+            workers = [instance.worker for instance in self._registry.sample_formats(job.model)]
             for worker in {(each.fingerprint, each.layout.block_tokens): each for each in workers}.values():
                 found = await self._index.shares(await self.compute_keys(worker))
                 hits |= {str(address): ratio for address, ratio in found.items()}
@@ -87,7 +103,7 @@ class ReferenceRequest:
         text = self._text()
         for token in self._tokens:
             text.push(token)
-        return _Attempt(self, self._cluster, pair, text, self._tokens)
+        return _Attempt(self, pair, text, self._tokens, channels=self._channels, clock=self._clock, spawn=self._spawn)
 
     def find_failover_obstacle(self) -> None:
         """Nothing prevents a failover, because the router detokenizes and sampling depends only on the seed and position."""
@@ -116,13 +132,25 @@ class ReferenceRequest:
 class _Attempt:
     _first_token: int
 
-    def __init__(self, request: ReferenceRequest, cluster: Cluster, pair: Pair, text: TextStream, tokens: list[Token]) -> None:
+    def __init__(
+        self,
+        request: ReferenceRequest,
+        pair: Pair,
+        text: TextStream,
+        tokens: list[Token],
+        *,
+        channels: Channels,
+        clock: Clock,
+        spawn: Spawn,
+    ) -> None:
         assert pair.decode.node is not None  # noqa: S101 - reference workers are always announced
         self._request = request
         self._job = request.job
         self._run = request.run
         self._id = RequestId(f"{request.job.id}-{request.run.attempts}")
-        self._cluster = cluster
+        self._channels = channels
+        self._clock = clock
+        self._spawn = spawn
         self._pair = pair
         self._daemon = pair.decode.node.control
         self._text = text
@@ -134,7 +162,7 @@ class _Attempt:
         keys = tuple(await self._request.compute_keys(self._pair.decode.worker))
         grant = OpenGrant(self._id, len(self._job.prompt), keys, self._run.timeout.seconds_left(), self._job.namespace)
         # The call survives cancellation, so that a grant that arrives late is revoked at once.
-        ticket = await asyncio.shield(self._cluster.spawn(self._open_grant(grant)))
+        ticket = await asyncio.shield(self._spawn(self._open_grant(grant)))
         # While the directory is down, a worker with another model may have taken over the address.
         require_same_fingerprint(self._pair.decode.worker.fingerprint, ticket.fingerprint, self._pair.decode.name, Stage.GRANT)
 
@@ -151,7 +179,7 @@ class _Attempt:
             instance.worker.fingerprint,
             not run.position.feedback.may_fetch,
         )
-        channel = self._cluster.channels.to(instance.worker.target)
+        channel = self._channels.to(instance.worker.target)
         async with aclosing(rpc.stream(channel, api.PREFILL, work, run.timeout.seconds_left(), instance.name)) as responses:
             async for response in responses:
                 if isinstance(response.output, HandoffReport):
@@ -178,8 +206,8 @@ class _Attempt:
             grant=self._ticket.grant.grant,
             epoch=self._ticket.grant.epoch,
         )
-        timeout = max(job.deadline - self._cluster.clock.now(), 0.001) if job.deadline < math.inf else None
-        channel = self._cluster.channels.to(instance.worker.target)
+        timeout = max(job.deadline - self._clock.now(), 0.001) if job.deadline < math.inf else None
+        channel = self._channels.to(instance.worker.target)
         async with aclosing(rpc.stream(channel, api.DECODE, work, timeout, instance.name)) as tokens:
             async for token in tokens:
                 self._ticket = None
@@ -195,7 +223,7 @@ class _Attempt:
         self._ticket = None
         self._is_aborted = True
         if ticket is not None:
-            _ = self._cluster.spawn(self._revoke(RevokeGrant(ticket.grant.grant, ticket.grant.epoch, why)))
+            _ = self._spawn(self._revoke(RevokeGrant(ticket.grant.grant, ticket.grant.epoch, why)))
 
     def progressed_at(self) -> float:
         return -math.inf
@@ -207,7 +235,7 @@ class _Attempt:
 
     async def _open_grant(self, grant: OpenGrant) -> Ticket:
         timeout = min(grant.timeout_seconds, _OPEN_GRANT_SECONDS)
-        channel = self._cluster.channels.to(self._daemon)
+        channel = self._channels.to(self._daemon)
         try:
             ticket = self._ticket = await rpc.call(channel, api.OPEN_GRANT, grant, timeout, self._pair.decode.name)
         except DeadlineExceededError as error:
@@ -221,6 +249,6 @@ class _Attempt:
     async def _revoke(self, revoke: RevokeGrant) -> None:
         name = self._pair.decode.name
         try:
-            await rpc.call(self._cluster.channels.to(self._daemon), api.REVOKE_GRANT, revoke, _REVOKE_SECONDS, name)
+            await rpc.call(self._channels.to(self._daemon), api.REVOKE_GRANT, revoke, _REVOKE_SECONDS, name)
         except KvferryError as error:  # Usually the grant has already ended. Otherwise the daemon expires it.
             log.debug("grant not revoked: %s", shown(request=self._id, node=name, error=error))

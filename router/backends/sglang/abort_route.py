@@ -51,7 +51,7 @@ async def abort(backend: SglangBackend, exchange: Exchange, raw: bytes) -> None:
         _require_key(exchange.headers.get("authorization", ""), admin_headers["authorization"])
     elif await calls.refuse_without_engine_key(backend, exchange):
         return
-    is_lost = call.rid and not (backend.aborts.has_request(call.rid) or backend.cluster.peers.has_any())
+    is_lost = call.rid and not (backend.aborts.has_request(call.rid) or backend.peers.has_any())
     if order.tenant is None and (call.abort_all or is_lost):
         headers = relay.build_headers(exchange) | {"content-type": "application/json"} | admin_headers
         await calls.broadcast(backend, exchange, order, headers, write({"rid": call.rid or "", "abort_all": call.abort_all}))

@@ -31,9 +31,23 @@ class SglangBackend(ProxyBackend[Monitor]):
     engine = SGLANG
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
+        self.catalog = cluster.catalog
+        self._report_stall = cluster.report_stall
+        self._running = cluster.running
         super().__init__(cluster, config, session)
         # Every request is handed off, so no policy has a choice with one instance per role.
-        self.prefixes = PrefixFinder(cluster, is_predictive=False, engine=SGLANG)
+        self.prefixes = PrefixFinder(
+            is_predictive=False,
+            engine=SGLANG,
+            clock=cluster.clock,
+            directory=cluster.directory,
+            erased=cluster.erased,
+            get_directory_error=cluster.get_directory_error,
+            metrics=cluster.metrics,
+            registry=cluster.registry,
+            rng=cluster.rng,
+            spawn=cluster.spawn,
+        )
         self._free_names: set[int] = set()  # Hashes of the names that have stood for the only model.
 
     async def probe(self, pair: Pair) -> None:
@@ -46,11 +60,11 @@ class SglangBackend(ProxyBackend[Monitor]):
         if pair.is_aggregated:
             await self.withdrawals.check(monitor)
             self.prefixes.update(monitor)
-        self.cluster.suspensions.check(pair)
+        self._suspensions.check(pair)
 
     def resolve_model(self, name: str) -> str:
         """Also accept SGLang's spellings ``default`` and ``MODEL:ADAPTER``."""
-        registry = self.cluster.registry
+        registry = self.registry
         base, _, adapter = name.rpartition(":")
         if registry.serves(name, SGLANG) or name in registry.known_models:
             return name
@@ -65,13 +79,13 @@ class SglangBackend(ProxyBackend[Monitor]):
 
         Raises NoWorkersError if the name may belong to instances that the router does not know yet.
         """
-        registry = self.cluster.registry
+        registry = self.registry
         if not name or registry.is_known_model(name) or registry.is_away(name):
             return name
         # Clients may use such a name in every request, so only its first use waits for all instances to list their models.
         if hash(name) not in self._free_names:
             await self.refresh_models(name, headers)
-        only = self.cluster.catalog.find_only_model()
+        only = self.catalog.find_only_model()
         if only is None or registry.is_known_model(name):
             return name
         if len(self._free_names) >= _MAX_FREE_NAMES:
@@ -91,4 +105,14 @@ class SglangBackend(ProxyBackend[Monitor]):
         self.prefixes.forget(name)
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
-        return Monitor(client, role, self.cluster, self._stall_seconds)
+        return Monitor(
+            client,
+            role,
+            self._stall_seconds,
+            catalog=self.catalog,
+            clock=self.clock,
+            registry=self.registry,
+            report_stall=self._report_stall,
+            running=self._running,
+            scheduler=self.scheduler,
+        )

@@ -62,7 +62,7 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
 
     def create_request(index: int) -> SglangRequest:
         # A sample that had to wait for others gets the whole idle timeout.
-        id_, arrived = (f"{exchange.id}.{index}", backend.cluster.clock.now()) if index else (exchange.id, exchange.arrived)
+        id_, arrived = (f"{exchange.id}.{index}", backend.clock.now()) if index else (exchange.id, exchange.arrived)
         own_call = replace(call, body=divided[index])
         request = SglangRequest(id_, own_call, backend, arrived, exchange.deadline, exchange.idle_seconds)
         request.is_sample = len(divided) > 1

@@ -22,13 +22,13 @@ _CHECK_SECONDS = 25.0  # SGLang itself waits 20 s for its scheduler.
 
 async def serve_ping(backend: SglangBackend, exchange: Exchange, _: bytes) -> None:
     """Respond with 200 if some model has a ready pair. Like SGLang's ``/ping``, this runs nothing and ignores a pause."""
-    _find_pools(backend.cluster.registry)
+    _find_pools(backend.registry)
     exchange.respond(web.Response())
 
 
 async def serve_health_generate(backend: SglangBackend, exchange: Exchange, _: bytes) -> None:
     """Respond with 200 if a prefill and a decode instance that fit together both run a forward pass."""
-    for sides in _find_pools(backend.cluster.registry):
+    for sides in _find_pools(backend.registry):
         if all(await asyncio.gather(*(_can_generate(backend, side) for side in sides))):
             exchange.respond(web.Response())
             return

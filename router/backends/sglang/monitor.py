@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from pydantic_core import from_json
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.trails import Feature
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
@@ -25,12 +26,14 @@ from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoin
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.sglang.step_reports import StepReports, read_max_adapters, read_speed_settings
-from kvferry.router.cluster import Cluster
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
+from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import SGLANG, Pair
-from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.lag import RunningClock, running_timeout
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -61,8 +64,22 @@ class Monitor(ProxyMonitor):
 
     liveness_path = "/v1/models"
 
-    def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
-        super().__init__(client, role, cluster, SGLANG)
+    def __init__(
+        self,
+        client: Client,
+        role: Role,
+        stall_seconds: float,
+        *,
+        catalog: Catalog,
+        clock: Clock,
+        registry: Registry,
+        report_stall: Callable[[str, KvferryError], None],
+        running: RunningClock,
+        scheduler: Scheduler,
+    ) -> None:
+        super().__init__(client, role, SGLANG, catalog=catalog, clock=clock, registry=registry, scheduler=scheduler)
+        self._report_stall = report_stall
+        self._running = running
         self.bootstrap_host = urlsplit(client.name).hostname or ""
         self.bootstrap_port = 0
         self.returns_experts = self._has_metrics = False
@@ -78,7 +95,7 @@ class Monitor(ProxyMonitor):
         self._num_prefilled = 0
         self._steps = StepReports()
         self._max_batch_adapters = math.inf
-        self._alive_at = cluster.clock.now()
+        self._alive_at = clock.now()
         self._checked_at = -math.inf
         self._is_hung = False
         self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
@@ -89,7 +106,7 @@ class Monitor(ProxyMonitor):
         return max(self._num_initial_ranks, len(self.rank_loads))
 
     def note_return(self) -> None:
-        self._alive_at = self._cluster.clock.now()
+        self._alive_at = self._clock.now()
 
     async def check(self) -> None:
         """Run a health check. Raises KvferryError if the instance is down, leaving, hung, misconfigured or unable to hand off."""
@@ -101,9 +118,9 @@ class Monitor(ProxyMonitor):
             self._settings = []
             self._is_hung = isinstance(error, HungError)
             if isinstance(error, PeerUnavailableError) and not self._is_hung:
-                self.reset_at = self._cluster.clock.now()
+                self.reset_at = self._clock.now()
             if self._is_stalled():
-                self._cluster.report_stall(self.client.name, error)
+                self._report_stall(self.client.name, error)
             raise
         self._is_hung = False
         if Feature.LEAVING in self.features:
@@ -151,7 +168,7 @@ class Monitor(ProxyMonitor):
                 if self._take_listing_turn():
                     await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
-                started = self._cluster.clock.now()
+                started = self._clock.now()
                 loads = (await self._get("/v1/loads"))["loads"]
                 self._read_loads(loads, is_paused=is_paused)
                 self._follow_cache()
@@ -162,7 +179,7 @@ class Monitor(ProxyMonitor):
             raise HungError("the health check timed out", where=self._where) from None
         except (ValueError, LookupError, TypeError, ZeroDivisionError) as error:
             raise PeerUnavailableError("the URL is not an SGLang server", where=self._where, why=repr(error)) from None
-        self._cluster.registry.set_paused(self.client.name, is_paused=is_paused)
+        self._registry.set_paused(self.client.name, is_paused=is_paused)
         if self._is_stalled():
             why = f"it has made no progress for {self._stall_seconds:g} s"
             raise HungError("the SGLang scheduler is hung", where=self._where, why=why, hint="See --stall-timeout.")
@@ -170,7 +187,7 @@ class Monitor(ProxyMonitor):
 
     async def _read_weights(self) -> None:
         info = await self._get("/model_info")
-        registry = self._cluster.registry
+        registry = self._registry
         self._weight_version = str(info["weight_version"])
         version = "weight_version", self._weight_version
         if self._settings:
@@ -179,10 +196,10 @@ class Monitor(ProxyMonitor):
         self._unidentified = str(info.get("kvferry_unidentified_weights") or "")
         record = registry.records.get(self.client.name)
         if record and record.was_probed and was_unidentified != bool(self._unidentified):
-            registry.note_change(self.instance.models, self._cluster.clock.now())
+            registry.note_change(self.instance.models, self._clock.now())
 
     def _is_stalled(self) -> bool:
-        return self._cluster.running.count_running(self._alive_at) >= self._stall_seconds
+        return self._running.count_running(self._alive_at) >= self._stall_seconds
 
     async def _read_settings(self) -> None:
         with await self.client.open("/health", {}, allowed=(503,)) as response:
@@ -232,15 +249,15 @@ class Monitor(ProxyMonitor):
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
         """Apply the load of each DP rank."""
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         timestamp = min((each["timestamp"] for each in loads), default=0.0)
         has_run = timestamp != self._load_timestamp
         self._load_timestamp = timestamp
-        if has_run or is_paused or not loads or not self._cluster.registry.get_load(self.client.name):
+        if has_run or is_paused or not loads or not self._registry.get_load(self.client.name):
             self._alive_at = now
         if has_run:
             self.progressed_after = self._checked_at
-            self._cluster.registry.ledger.note_progress(self.client.name, self._checked_at)
+            self._registry.ledger.note_progress(self.client.name, self._checked_at)
         if has_run and not is_paused and any(each["num_running_reqs"] for each in loads):
             self.progressed_at = now
         capacity = sum(each["max_total_num_tokens"] for each in loads)
@@ -293,7 +310,7 @@ class Monitor(ProxyMonitor):
         cache.lacks_totals = ""
         saved = {"engine": cached.total() - num_stored}  # This includes HiCache's own host memory.
         token_seconds = microseconds / 1e6 / max(num_timed, 1)
-        cache.totals = PromptTotals(self.client.name, num_tokens, saved, token_seconds, num_stored, self._cluster.clock.now())
+        cache.totals = PromptTotals(self.client.name, num_tokens, saved, token_seconds, num_stored, self._clock.now())
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())

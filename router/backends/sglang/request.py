@@ -16,7 +16,6 @@ from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableErr
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.http.response import Response
-from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.backends.proxy.stream_errors import ServerError
 from kvferry.router.backends.sglang import bodies, errors, named_ranks, prefixes, token_outputs
@@ -88,7 +87,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 
     async def _find_demand(self) -> Demand:
         splits = self.call.path in SPLIT_PATHS
-        registry = self._backend.cluster.registry
+        registry = self._backend.registry
         if self._model == self.call.body.get("model"):  # The adapter in MODEL:ADAPTER must exist.
             self.model = self._model = await self._backend.resolve_unlisted(self._model, self.call.headers)
         if splits:
@@ -97,7 +96,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if splits and not (self.is_resumed or registry.serves(self._model, SGLANG) or registry.is_away(self._model)):
             may_be_listed = registry.has_instances(self._model) or registry.serves(ANY_MODEL, SGLANG)
             if not may_be_listed and self._model != ANY_MODEL:
-                raise self._backend.cluster.catalog.explain_unknown(self._model)
+                raise self._backend.catalog.explain_unknown(self._model)
         demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
         if self.call.path in SCORING_PATHS:
             return replace(demand, is_prefill_only=True, prompt_bytes=self.call.size)
@@ -158,7 +157,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         super().__init__(request, backend, pair)
         self._backend = backend
         self._sglang_request = request
-        self.ranks = RankAssignment(backend.cluster, self._monitors)
+        self.ranks = backend.create_rank_assignment(self._monitors)
         self.named: dict[str, int | None] = {}  # The rank that the client has named on each instance, if any.
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
         self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.

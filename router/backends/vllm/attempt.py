@@ -18,7 +18,6 @@ from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import ends_generation
 from kvferry.router.backends.proxy.openings import starts_with_error
-from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.usage import has_cache_counts
 from kvferry.router.backends.vllm import bodies
@@ -50,7 +49,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         super().__init__(request, backend, pair)
         self._backend = backend
         self._source = self._monitors[self._prefill]  # The instance that hands the KV off.
-        self.ranks = RankAssignment(backend.cluster, self._monitors)
+        self.ranks = backend.create_rank_assignment(self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._other_samples: dict[str, dict[str, Any]] = {}  # The kv_transfer_params of the further samples, if several move.
         self._prefill_progress = PrefillProgress()
@@ -58,7 +57,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._moving_kv: MovingKv | None = None
         self._route = Route()
         self._obstacle: Obstacle | None = None  # Why the decode request follows the prefill response.
-        self._started = backend.cluster.clock.now()
+        self._started = backend.clock.now()
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
         self._num_aborted = self._monitors[self._decode].num_aborted
 
@@ -91,7 +90,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self._params = actual
             self._request.aggregation_reason = None if actual else "not_kept"
             if actual and self._obstacle:
-                self._backend.cluster.metrics.counter("sequential_dispatches").labels(self._obstacle.value).inc()
+                self._backend.metrics.counter("sequential_dispatches").labels(self._obstacle.value).inc()
             return steps.DecodeReady(), None
         if not is_at(self._params, actual):
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
@@ -182,7 +181,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         abandon_prefill(self._backend, sending, is_named=is_named)
 
     def _start_decode_clock(self) -> None:
-        self._decoding_since = self._backend.cluster.clock.now()
+        self._decoding_since = self._backend.clock.now()
         self._monitors[self._decode].note_request(self._source.client.name if self._params else None, request=self)
 
     def _build_decode_body(self) -> Outgoing | None:
@@ -239,8 +238,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         may_have_state = self._call.path == "/v1/responses" and Feature.STATELESS not in self._monitors[self._decode].features
         if may_have_state and bodies.may_use_server_state(self._body):
             return Obstacle.STATEFUL
-        cluster = self._backend.cluster
-        return self._backend.overlap.decide(flight, cluster.ids.draw(12), cluster.clock.now(), self._route)
+        return self._backend.overlap.decide(flight, self._backend.ids.draw(12), self._backend.clock.now(), self._route)
 
     async def _wait_for_turn(self, plan: DispatchPlan, sending: asyncio.Task[dict[str, Any]]) -> Obstacle | None:
         """Return None once the decode request is due, or why it must follow the prefill response instead."""
@@ -291,7 +289,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self._claim.note_delivered()
         if self._run.position.destination:  # A move that an audit has requested counts against no pair.
             return
-        if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
+        if is_confirmed or self._backend.running.count_lost(self._started) < _MAX_LOST_SECONDS:
             self._monitors[self._decode].handoffs.note_end(
                 self._source.client.name, is_confirmed=is_confirmed, model=self._request.model
             )

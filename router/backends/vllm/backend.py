@@ -30,6 +30,7 @@ from kvferry.router.fleet.blame import RolloutError, recast
 from kvferry.router.fleet.ids import shorten_id
 from kvferry.router.fleet.instances import VLLM, Instance, Pair
 from kvferry.router.payloads.bodies import write
+from kvferry.router.scheduling.policy import Demand, Failures, Flight
 from kvferry.router.shared.state import DAY
 from kvferry.types import RequestId, Role
 
@@ -53,6 +54,10 @@ class VllmBackend(ProxyBackend[Monitor]):
     engine = VLLM
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
+        self.metrics = cluster.metrics
+        self.running = cluster.running
+        self._acquire = cluster.acquire
+        self._report_stall = cluster.report_stall
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
         self.ignores_reserved_fields = config.ignore_reserved_fields
@@ -61,9 +66,26 @@ class VllmBackend(ProxyBackend[Monitor]):
         self._moved_responses = cluster.shared.add_topic("moved-responses", str, DAY, _MAX_MOVED_RESPONSES)
         is_joint = config.placement is Placement.JOINT or (config.placement is Placement.AUTO and config.tpot_objective > 0)
         self._is_predictive = is_joint or bool(config.placement_plugin)
-        self.prefixes = PrefixFinder(cluster, is_predictive=self._is_predictive)
-        self.prefetcher = Prefetcher(cluster, self.prefixes)
-        self._spreader = AdapterSpreader(cluster, self.adapters)
+        self.prefixes = PrefixFinder(
+            is_predictive=self._is_predictive,
+            clock=cluster.clock,
+            directory=cluster.directory,
+            erased=cluster.erased,
+            get_directory_error=cluster.get_directory_error,
+            metrics=cluster.metrics,
+            registry=cluster.registry,
+            rng=cluster.rng,
+            spawn=cluster.spawn,
+        )
+        self.prefetcher = Prefetcher(
+            self.prefixes,
+            channels=cluster.channels,
+            clock=cluster.clock,
+            rng=cluster.rng,
+            scheduler=cluster.scheduler,
+            spawn=cluster.spawn,
+        )
+        self._spreader = AdapterSpreader(self.adapters, clock=cluster.clock, registry=cluster.registry, spawn=cluster.spawn)
 
     async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
         await super().refresh_models(model, headers)
@@ -79,10 +101,10 @@ class VllmBackend(ProxyBackend[Monitor]):
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or whether a degraded pair may be tried again."""
         if not pair.is_aggregated:
-            self.cluster.suspensions.check(pair)
+            self._suspensions.check(pair)
             return
         monitor = self.monitors[pair.decode.name]
-        record = self.cluster.registry.records.get(pair.decode.name)
+        record = self.registry.records.get(pair.decode.name)
         is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
         # Duties follow the load of all routers, and only a scrape shows that of routers which share no directory.
         has_duty = bool(record and record.duty)
@@ -96,7 +118,7 @@ class VllmBackend(ProxyBackend[Monitor]):
             self._move_requests(monitor)
         await self.withdrawals.check(monitor)
         if monitor.keeping.take_turn():
-            _ = self.cluster.spawn(self._probe_keeping(monitor))
+            _ = self.spawn(self._probe_keeping(monitor))
         if self._mixed_models.intersection(monitor.instance.models):
             await monitor.refresh_fingerprint()
         if self.history is not None:
@@ -109,7 +131,7 @@ class VllmBackend(ProxyBackend[Monitor]):
             error = PeerUnavailableError("all recent hand-offs failed", where=Where(Stage.HANDOFF, str(failing)), hint=hint)
             if (models := monitor.handoffs.failed_models[source]).issubset(monitor.adapters):
                 for adapter in models:
-                    self.cluster.report_failure(failing, recast(error, RolloutError), adapter)
+                    self._evidence.report_failure(failing, recast(error, RolloutError), adapter)
                 continue
             self.suspend(failing, error, _SUSPENSION_SECONDS[:num_suspensions][-1])
         self.mover.rebalance(pair.decode.name)
@@ -134,8 +156,19 @@ class VllmBackend(ProxyBackend[Monitor]):
 
     def splits_samples(self, model: str) -> bool:
         """Return whether every decode instance of a model can serve all samples of a request from one hand-off."""
-        records = self.cluster.registry.find_standalone(model, self.engine)
+        records = self.registry.find_standalone(model, self.engine)
         return all(Feature.SAMPLES in self.monitors[each.instance.name].features for each in records if each.is_ready)
+
+    async def place_session(self, model: str, failures: Failures, deadline: float) -> Flight:
+        """Choose the instance of a WebSocket session. The caller must finish the flight."""
+        return await self._acquire(Demand(model, aggregated=True, engine=self.engine), failures, deadline)
+
+    def blame(self, pair: Pair, error: KvferryError, started: float) -> bool:
+        """Report the failure of a call that began at ``started``, or return False if a stall of the router explains it."""
+        if self._is_own_fault(error, started):
+            return False
+        self._evidence.report_failure(pair, error)
+        return True
 
     async def await_start(self, prefill: str, params: Mapping[str, Any]) -> bool:
         """Wait for the first prefill step of a transfer. Return False if its sidecar cannot report one.
@@ -144,11 +177,11 @@ class VllmBackend(ProxyBackend[Monitor]):
         """
         name, (address, *_) = keepers(params)
         try:
-            await rpc.call(self.cluster.channels.to(address), api.AWAIT_START, name, _START_SECONDS, address)
+            await rpc.call(self._channels.to(address), api.AWAIT_START, name, _START_SECONDS, address)
         except KvferryError as error:
             log.debug("the start of a prefill was not reported: %s", error)
             if isinstance(error, ProtocolError):
-                self.overlap.note_start_unsupported(prefill, self.cluster.clock.now())
+                self.overlap.note_start_unsupported(prefill, self.clock.now())
             return False
         return True
 
@@ -162,7 +195,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         """Tell a prefill instance's connectors to free KV that will not be fetched. Otherwise they hold it for a minute."""
         name, addresses = keepers(params)
         for address in dict.fromkeys(addresses):
-            _ = self.cluster.spawn(_decline(name, address))
+            _ = self.spawn(_decline(name, address))
 
     async def _probe_keeping(self, monitor: Monitor) -> None:
         if params := await monitor.keeping.probe(monitor.instance.models[0]):
@@ -173,7 +206,17 @@ class VllmBackend(ProxyBackend[Monitor]):
         return status == 200
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
-        return Monitor(client, role, self.cluster, self._stall_seconds)
+        return Monitor(
+            client,
+            role,
+            self._stall_seconds,
+            catalog=self._catalog,
+            clock=self.clock,
+            registry=self.registry,
+            report_stall=self._report_stall,
+            running=self.running,
+            scheduler=self.scheduler,
+        )
 
     def _forget(self, name: str) -> None:
         super()._forget(name)

@@ -85,7 +85,7 @@ def abandon_prefill(backend: VllmBackend, sending: asyncio.Task[dict[str, Any]],
     if is_named:
         sending.cancel()
     else:
-        _ = backend.cluster.spawn(_linger(sending))
+        _ = backend.spawn(_linger(sending))
 
 
 async def _linger(sending: asyncio.Task[dict[str, Any]]) -> None:

@@ -68,7 +68,7 @@ def create(backend: VllmBackend) -> list[Endpoint]:
 
 async def _get_load(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     """Report the open requests of all routers, except this one."""
-    exchange.respond(json_response({"server_load": backend.cluster.peers.count_requests() - 1}))
+    exchange.respond(json_response({"server_load": backend.peers.count_requests() - 1}))
 
 
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
@@ -95,7 +95,7 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
             release(call.body)
         if request.aggregation_reason and request.refusal is None and call.path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
             exchange.log_fields["undivided"] = request.aggregation_reason
-            backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
+            backend.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
 
 
 def _parse_stored(path: str, exchange: Exchange) -> Call:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import logging
 import math
 
+from kvferry.clock import Clock
 from kvferry.common.backoff import double_delay
 from kvferry.common.logs import shown
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.vllm import bodies
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
 
 log = logging.getLogger(__name__)
@@ -31,9 +32,10 @@ _PROBE_PROMPT = [0, 0]
 class Keeping:
     """Maintains ``keeps_kv`` in the record of the instance behind ``client``."""
 
-    def __init__(self, client: Client, cluster: Cluster) -> None:
+    def __init__(self, client: Client, *, clock: Clock, registry: Registry) -> None:
         self._client = client
-        self._cluster = cluster
+        self._clock = clock
+        self._registry = registry
         self._num_unkept = 0
         self._retry_seconds = 0.0
         self._retry_at = -math.inf
@@ -47,8 +49,8 @@ class Keeping:
 
     def take_turn(self) -> bool:
         """Return whether a probe is due, and schedule the next one if so."""
-        record = self._cluster.registry.records.get(self._client.name)
-        if record is None or record.keeps_kv or self._cluster.clock.now() < self._retry_at:
+        record = self._registry.records.get(self._client.name)
+        if record is None or record.keeps_kv or self._clock.now() < self._retry_at:
             return False
         self._postpone()
         return True
@@ -71,10 +73,10 @@ class Keeping:
 
     def _postpone(self) -> None:
         self._retry_seconds = double_delay(self._retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        self._retry_at = self._cluster.clock.now() + self._retry_seconds
+        self._retry_at = self._clock.now() + self._retry_seconds
 
     def _publish(self, *, keeps_kv: bool) -> None:
-        record = self._cluster.registry.records.get(self._client.name)
+        record = self._registry.records.get(self._client.name)
         if record is None or record.instance.role is not Role.BOTH or record.keeps_kv == keeps_kv:
             return
         record.keeps_kv = keeps_kv

@@ -13,13 +13,14 @@ import contextlib
 import math
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from pydantic_core import from_json, to_json
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.batch_size import (
     BATCH_SIZE_HEADER,
     BATCH_STATUS_HEADER,
@@ -41,12 +42,14 @@ from kvferry.router.backends.vllm.keeping import Keeping
 from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.backends.vllm.step_reports import StepReports
 from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
-from kvferry.router.cluster import Cluster
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
+from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import VLLM
-from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.lag import RunningClock, running_timeout
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -93,12 +96,26 @@ class Monitor(ProxyMonitor):
         first_tokens: Its hand-offs by the outcome for their first token, once its metrics have been read.
     """
 
-    def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
-        super().__init__(client, role, cluster, VLLM)
+    def __init__(
+        self,
+        client: Client,
+        role: Role,
+        stall_seconds: float,
+        *,
+        catalog: Catalog,
+        clock: Clock,
+        registry: Registry,
+        report_stall: Callable[[str, KvferryError], None],
+        running: RunningClock,
+        scheduler: Scheduler,
+    ) -> None:
+        super().__init__(client, role, VLLM, catalog=catalog, clock=clock, registry=registry, scheduler=scheduler)
+        self._report_stall = report_stall
+        self._running = running
         self._scraper = Scraper(client)
         self._steps = StepReports()
         self.handoffs = HandoffHealth()
-        self.keeping = Keeping(client, cluster)
+        self.keeping = Keeping(client, clock=clock, registry=registry)
         self.connectors: dict[tuple[str, ...], None] = {}
         self.dp_ranks: list[int] = []
         self.num_aborted = 0.0
@@ -134,13 +151,13 @@ class Monitor(ProxyMonitor):
 
         A decode request counts only once it no longer waits for its prefill.
         """
-        self._pending_since = min(self._pending_since, self._cluster.clock.now())
+        self._pending_since = min(self._pending_since, self._clock.now())
         self._requests.add(request)
         if source is not None:
             self.handoffs.note_start(source)
 
     def note_return(self) -> None:
-        self._pending_since = max(self._pending_since, self._cluster.clock.now())
+        self._pending_since = max(self._pending_since, self._clock.now())
 
     def note_done(self, request: object) -> None:
         self._requests.discard(request)
@@ -203,13 +220,13 @@ class Monitor(ProxyMonitor):
     async def check(self, *, follows_events: bool, follows_load: bool = False, fleet: Collection[Monitor] = ()) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down, hung or without usable weights."""
         where = Where(peer=self.client.name)
-        now = self._cluster.clock.now
+        now = self._clock.now
         # After a failure it may restart with other settings.
         next_scrape = self._next_scrape
         self._next_scrape = -math.inf
         if self._can_pause or next_scrape == -math.inf:
             await self._check_paused()
-        is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
+        is_silent = self._registry.ledger.is_silent(self.client.name, now())
         is_overdue = is_silent or self._wants_step or self._count_pending_seconds() >= self._stall_seconds / 2
         self._wants_step = False
         is_frozen = self._is_frozen
@@ -240,13 +257,13 @@ class Monitor(ProxyMonitor):
             self._scraper.reset()
             self._steps = StepReports()
             if was_down:  # A vLLM that has killed its engine on SIGTERM stops listening, but leaves its requests open forever.
-                self._cluster.report_stall(self.client.name, recast(failure, StoppingError))
+                self._report_stall(self.client.name, recast(failure, StoppingError))
             raise
         except TimeoutError:
             self._is_frozen = True
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
             if self._count_pending_seconds() >= self._stall_seconds:
-                self._cluster.report_stall(self.client.name, error)
+                self._report_stall(self.client.name, error)
             raise error from None
         if Feature.LEAVING in self.features:
             with contextlib.suppress(HungError):  # It waits for its requests, so they must still fail over if it hangs.
@@ -275,7 +292,7 @@ class Monitor(ProxyMonitor):
         A trainer updates all instances at once, so they would otherwise seem incompatible until each has had its next check.
         """
         status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
-        received_at = self._cluster.clock.now()
+        received_at = self._clock.now()
         previous_version = self._weight_version
         if self._weight_reports.is_update(status, received_at):
             model = self.instance.models[0]
@@ -291,7 +308,7 @@ class Monitor(ProxyMonitor):
 
     async def fetch_weight_salt(self) -> str | None:
         """Return the salt of the engine's current weights in block keys, or None if it is unknown or the engine is in a step."""
-        requested_at = self._cluster.clock.now()
+        requested_at = self._clock.now()
         status, received_at = await self._fetch_weights()
         if status.salt is None or compute_report_time(status, received_at) < requested_at:
             return None
@@ -304,7 +321,7 @@ class Monitor(ProxyMonitor):
             async with running_timeout(DIAGNOSIS_SECONDS):
                 _, headers, _ = await self.client.fetch_with_headers("/health")
             status = parse_weight_status(headers.get(WEIGHTS_HEADER, ""))
-        return status, self._cluster.clock.now()
+        return status, self._clock.now()
 
     def _publish_weights(self) -> None:
         self._weight_version = self._weight_reports.latest.version
@@ -318,7 +335,7 @@ class Monitor(ProxyMonitor):
         hint = "The instance's log names the cause. Repeat the update, or restart the instance."
         where = Where(peer=self.client.name)
         error = PeerUnavailableError("a weight update failed", where=where, why=self._update_failure, hint=hint)
-        self._cluster.report_stall(self.client.name, error)
+        self._report_stall(self.client.name, error)
         raise error
 
     def _update_setting(self, name: str, value: str) -> None:
@@ -340,14 +357,14 @@ class Monitor(ProxyMonitor):
         is_stalled = self._count_pending_seconds() >= self._stall_seconds
         if self._is_paused:
             if is_stalled or not self.instance.role.decodes:  # Moving a decode request discards the tokens generated so far.
-                self._cluster.report_stall(self.client.name, PeerUnavailableError("the vLLM engine is paused", where=where))
+                self._report_stall(self.client.name, PeerUnavailableError("the vLLM engine is paused", where=where))
             return
         # Without metrics, a canary that is queued behind a long prefill would look like a hang.
         if self._progress and is_stalled:
             why = f"it has made no progress for {self._stall_seconds:g} s"
             hint = "If one engine step can take that long, raise --stall-timeout or lower vLLM's --max-num-batched-tokens."
             error = HungError("the vLLM engine is hung", where=where, why=why, hint=hint)
-            self._cluster.report_stall(self.client.name, error)
+            self._report_stall(self.client.name, error)
             raise error
 
     async def refresh_fingerprint(self) -> None:
@@ -356,12 +373,12 @@ class Monitor(ProxyMonitor):
         Otherwise an updated instance that gets no requests because of its old fingerprint would never return to service.
         """
         is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key or self._update_failure)
-        if is_idle and self._cluster.clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
+        if is_idle and self._clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
             await self._send_canary()
 
     def _count_pending_seconds(self) -> float:
         """Return how long the router has seen no progress on the engine's work, or minus infinity if it has none."""
-        return self._cluster.running.count_running(self._pending_since)
+        return self._running.count_running(self._pending_since)
 
     async def _follow_cache(self, *, may_have_restarted: bool) -> None:
         """Mirror the prefix cache from the best source that the instance has."""
@@ -447,7 +464,7 @@ class Monitor(ProxyMonitor):
         status = self._batch_status
         max_size = self._max_batch_per_rank * status.num_ranks if status.num_ranks else math.inf
         self._report_batch(BatchReport(0, max_size=max_size, has_queue=status.has_queue, has_worked=status.is_working))
-        if record := self._cluster.registry.records.get(self.client.name):
+        if record := self._registry.records.get(self.client.name):
             record.num_ranks = max(1, status.num_ranks)
 
     def _read_totals(self, metrics: bytes) -> None:
@@ -459,7 +476,7 @@ class Monitor(ProxyMonitor):
         num_timed, seconds = (sum(float(value) for name, value in timed if name == unit) for unit in (b"tokens", b"seconds"))
         saved = {source: count for source, count in tokens.items() if source != "computed"}
         token_seconds = seconds / max(num_timed, 1)
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         cache.totals = PromptTotals(self.client.name, tokens.total(), saved, token_seconds, read_at=now) if tokens else None
         cache.lacks_totals = "" if tokens else "Run vLLM with this release of the connector, and without --disable-log-stats."
         cache.wants_totals = False
@@ -482,10 +499,10 @@ class Monitor(ProxyMonitor):
 
     def _note_progress(self, since: float = -math.inf) -> None:
         """Restart the wait for progress. The engine has run a step at some time after ``since``."""
-        self.progressed_at = self._cluster.clock.now()
+        self.progressed_at = self._clock.now()
         self.progressed_after = max(since, self.progressed_after)
         self._pending_since = self.progressed_at if self._requests else math.inf
-        self._cluster.registry.ledger.note_progress(self.client.name, since)
+        self._registry.ledger.note_progress(self.client.name, since)
 
     async def _check_paused(self) -> None:
         """Read ``/is_paused``, which exists wherever ``/pause`` does. An engine that is too busy to respond keeps its state."""
@@ -497,10 +514,10 @@ class Monitor(ProxyMonitor):
             self._can_pause = bool(found)
             if was_paused and not self._is_paused:
                 self._note_progress()
-        self._cluster.registry.set_paused(self.client.name, is_paused=self._is_paused)
+        self._registry.set_paused(self.client.name, is_paused=self._is_paused)
 
     async def _send_canary(self) -> None:
-        started = self._cluster.clock.now()
+        started = self._clock.now()
         with contextlib.suppress(TimeoutError):
             async with running_timeout(_CANARY_SECONDS):
                 has_run = await self._run_canary(self.client.key.get_headers())

@@ -72,7 +72,7 @@ class MovingKv:
 
     async def _send(self, sample: int, body: Mapping[str, Any], name: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return the transfer parameters of a sample, which are empty if the instance kept no KV."""
-        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The original request still runs there under the client's ID.
+        own_id = f"move-{self._backend.ids.draw(12)}"  # The original request still runs there under the client's ID.
         headers = {**self._headers, "x-request-id": own_id}
         if "request_id" in body:
             body = {**body, "request_id": own_id}

@@ -7,15 +7,19 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from random import Random
 
+from kvferry.clock import Clock
+from kvferry.common.supervisor import Spawn
 from kvferry.control import Prefetch
 from kvferry.errors import KvferryError, ProtocolError
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder, StoredPrefix
-from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.forecast import PrefillPlan
 from kvferry.router.scheduling.policy import Demand
+from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import NodeAddress
 
 __all__ = ["Prefetcher", "QueuedPrefetch"]
@@ -35,19 +39,25 @@ class Prefetcher:
         plans: Where the requests that have prefetched and are still queued are expected to run.
     """
 
-    def __init__(self, cluster: Cluster, prefixes: PrefixFinder) -> None:
-        self.cluster = cluster
+    def __init__(
+        self, prefixes: PrefixFinder, *, channels: Channels, clock: Clock, rng: Random, scheduler: Scheduler, spawn: Spawn
+    ) -> None:
+        self.spawn = spawn
+        self._channels = channels
+        self._clock = clock
+        self._rng = rng
+        self._scheduler = scheduler
         self.prefixes = prefixes
         self.plans: dict[QueuedPrefetch, PrefillPlan] = {}
         self._paused_until: dict[NodeAddress, float] = {}
 
     async def send(self, store: NodeInfo, request: Prefetch) -> bool:
         """Return whether a store has accepted a prefetch. A failure blames no instance, because the request does not need it."""
-        now = self.cluster.clock.now
+        now = self._clock.now
         if now() < self._paused_until.get(store.address, -math.inf):
             return False
         try:
-            await rpc.call(self.cluster.channels.to(store.control), api.PREFETCH, request, _CALL_SECONDS, str(store.address))
+            await rpc.call(self._channels.to(store.control), api.PREFETCH, request, _CALL_SECONDS, str(store.address))
         except KvferryError as error:
             log.debug("could not start a prefetch: %s", error)
             seconds = _UNSUPPORTED_SECONDS if isinstance(error, ProtocolError) else _PAUSE_SECONDS
@@ -55,6 +65,10 @@ class Prefetcher:
             self._paused_until[store.address] = now() + seconds
             return False
         return True
+
+    def preview(self, demand: Demand) -> tuple[PrefillPlan, bool] | None:
+        """Predict where a request will be placed, given the plans of the queued ones."""
+        return self._scheduler.preview(demand, self.plans.values(), self._clock.now(), self._rng)
 
 
 class QueuedPrefetch:
@@ -67,7 +81,7 @@ class QueuedPrefetch:
         self._demand: Demand | None = None
 
     def start(self) -> None:
-        self._task = self._prefetcher.cluster.spawn(self._run())
+        self._task = self._prefetcher.spawn(self._run())
 
     def finish(self) -> Demand | None:
         if self._task:
@@ -77,11 +91,10 @@ class QueuedPrefetch:
 
     async def _run(self) -> None:
         prefetcher = self._prefetcher
-        cluster = self._prefetcher.cluster
         demand, prefix = await self._look_up()
         if prefix is None:
             return
-        if (expected := cluster.scheduler.preview(demand, prefetcher.plans.values(), cluster.clock.now(), cluster.rng)) is None:
+        if (expected := prefetcher.preview(demand)) is None:
             return
         plan, may_fetch = expected
         name = plan.record.instance.name

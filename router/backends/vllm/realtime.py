@@ -14,8 +14,7 @@ from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.headers import filter_headers, is_utf8
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.fleet.instances import VLLM
-from kvferry.router.scheduling.policy import Demand, Failures
+from kvferry.router.scheduling.policy import Failures
 
 __all__ = ["PATH", "relay"]
 
@@ -38,9 +37,9 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     failures = Failures()
     await backend.refresh_models(model, headers)
     while True:
-        flight = await backend.cluster.acquire(Demand(model, aggregated=True, engine=VLLM), failures, exchange.deadline)
+        flight = await backend.place_session(model, failures, exchange.deadline)
         name = exchange.log_fields["decode"] = flight.pair.decode.name
-        started = backend.cluster.clock.now()
+        started = backend.clock.now()
         try:
             engine, accepted = await backend.monitors[name].client.open_websocket(PATH, headers)
             async with engine:
@@ -53,11 +52,10 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
             exchange.respond(response, "refused")
             return
         except PeerUnavailableError as error:
-            if not backend.cluster.is_own_fault(error, started):
-                backend.cluster.report_failure(flight.pair, error)
+            if backend.blame(flight.pair, error, started):
                 failures.decodes[name] = error
         finally:
-            flight.finish(backend.cluster.clock.now())
+            flight.finish(backend.clock.now())
 
 
 def _filter_handshake(headers: Mapping[str, str]) -> CIMultiDict[str]:

@@ -15,8 +15,7 @@ def test_departed_instance_is_shown_as_gone_until_another_sidecar_announces_its_
     registry = Registry()
     events = SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
     clock = ManualClock()
-    cluster = SimpleNamespace(registry=registry, clock=clock, directory_error=None, shared=SharedState(clock))
-    tracker = HealthTracker(cluster, events)
+    tracker = HealthTracker(events, registry=registry, clock=clock, get_directory_error=lambda: None, shared=SharedState(clock))
 
     def announce(*names):
         nodes = [build_announcement(name, Role.DECODE, "http://host", "host:1") for name in names]

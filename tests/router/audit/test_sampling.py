@@ -43,8 +43,9 @@ class Rig:
         self.findings = []
         self.counts = Counter()
         metrics = SimpleNamespace(counter=lambda name: Metric(self.counts, name))
-        cluster = SimpleNamespace(metrics=metrics, registry=self, gate=SimpleNamespace(controller=self))
-        self.sampler = ContinuousAudit(rate, cluster, self, self.act)
+        self.sampler = ContinuousAudit(
+            rate, self, self.act, metrics=metrics, registry=self, gate=SimpleNamespace(controller=self)
+        )
 
     def random(self):
         return self.draw

@@ -19,9 +19,9 @@ async def test_idle_feed_is_closed_only_if_its_instance_is_not_ready(monkeypatch
     heartbeat = LENGTH.pack(0)
     response = mock.Mock(read_part=mock.AsyncMock(side_effect=[*frames, heartbeat, heartbeat, b""]))
     client = mock.Mock()
-    cluster = mock.Mock()
-    cluster.registry.records = {client.name: mock.Mock(is_ready=is_ready)}
-    mirror = FeedMirror(client, cluster, Role.DECODE, "/feed", EngineCache())
+    registry = mock.Mock()
+    registry.records = {client.name: mock.Mock(is_ready=is_ready)}
+    mirror = FeedMirror(client, Role.DECODE, "/feed", EngineCache(), clock=mock.Mock(), registry=registry)
     await mirror._read_frames(response, mock.Mock())
     mirror.close()
     assert response.read_part.await_count == num_reads

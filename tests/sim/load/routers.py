@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
-from random import Random
 from unittest import mock
 
 from aiohttp import web
@@ -50,7 +49,7 @@ class Router:
         self._router = app.Router(config, Connection(world.directory, SimClock(world.loop)))
         self._cluster = self._router.cluster
         self._cluster.shared.router_id = name
-        self._cluster.rng = Random(world.rng.random())
+        self._cluster.rng.seed(world.rng.random())
         # These are costly, and only write to the log or watch for stalls of the router's loop, which no plan has.
         self._cluster._log_mismatches = lambda: None
         self._cluster._log_gaps = lambda: None

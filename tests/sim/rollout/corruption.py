@@ -64,7 +64,14 @@ class Corruption:
         if self.kind:
             router.cluster.shared._clock_offset = 0.0  # Without a directory, it would follow the real time.
             backend = router.backend
-            watcher = NanWatcher(router.cluster, backend.monitors, backend.withdrawals, partial(self._withdraw, router))
+            watcher = NanWatcher(
+                backend.monitors,
+                backend.withdrawals,
+                partial(self._withdraw, router),
+                clock=backend.clock,
+                registry=backend.registry,
+                rng=backend.rng,
+            )
             router._tasks.append(self._world.loop.create_task(watcher.run()))
 
     async def run(self):

@@ -167,11 +167,11 @@ def refused_optional_move_is_repeated(*_):
     return False
 
 
-@_replaces("router.request.moving.restore_source", "lost|cut answer|stuck")
-def failed_optional_move_drops_its_source(original, record, error):
-    if record.position.move.is_optional:
-        record.tasks.cancel_held()
-    return original(record, error)
+@_replaces("router.request.moving.Moves.restore_source", "lost|cut answer|stuck")
+def failed_optional_move_drops_its_source(original, moves, error):
+    if moves._position.move.is_optional:
+        moves._tasks.cancel_held()
+    return original(moves, error)
 
 
 @_replaces("workers.withdrawal.state.compute_salt", "corrupt KV")

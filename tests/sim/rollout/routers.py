@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from random import Random
 from unittest import mock
 
 from kvferry.common.metrics import Metrics
@@ -47,7 +46,7 @@ class Router:
         with mock.patch("kvferry.router.cluster.open_store", return_value=store):
             self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics(), policy)
         self.cluster.shared.router_id = f"router-{len(world.routers):02}"
-        self.cluster.rng = Random(world.rng.random())
+        self.cluster.rng.seed(world.rng.random())
         # These are costly, and only write to the log or watch for stalls of the router's loop, which no plan has.
         self.cluster._log_mismatches = lambda: None
         self.cluster._log_gaps = lambda: None

@@ -39,7 +39,7 @@ def build_order(backend: ProxyBackend[Any], exchange: Exchange, ids: tuple[str, 
         raise InvalidRequestError(f"an abort may have {MAX_IDS} IDs", hint="Divide them among several calls.")
     name = exchange.parse_tenant(None, None).name
     tenant = name if name or exchange.principal.tenant is not None else None
-    return Order(backend.cluster.shared.to_fleet_time(exchange.arrived), ids, tenant, aborts_all)
+    return Order(backend.to_fleet_time(exchange.arrived), ids, tenant, aborts_all)
 
 
 async def refuse_without_engine_key(backend: ProxyBackend[Any], exchange: Exchange) -> bool:
@@ -67,7 +67,7 @@ async def broadcast(backend: ProxyBackend[Any], exchange: Exchange, order: Order
             async with running_timeout(CALL_SECONDS):
                 responses.append(await monitor.client.fetch(exchange.request.path, headers, body))
         except (TimeoutError, PeerUnavailableError):
-            record = backend.cluster.registry.records.get(monitor.client.name)
+            record = backend.registry.records.get(monitor.client.name)
             if record and record.is_ready:
                 missed.append(monitor.client.name)
 

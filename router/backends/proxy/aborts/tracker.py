@@ -17,11 +17,14 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.aborts.names import Names, find_stem
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.run import Run
+from kvferry.router.shared.erased import ErasedTenants
+from kvferry.router.shared.state import SharedState
 
 MAX_IDS = 16_384
 """The most IDs in one call."""
@@ -87,12 +90,17 @@ class OpenRequest:
 class AbortTracker:
     """The open requests to the instances of one engine."""
 
-    def __init__(self, cluster: Cluster, engine: str, send: Send) -> None:
-        self._cluster = cluster
+    def __init__(
+        self, engine: str, send: Send, *, erased: ErasedTenants, ids: IdSource, shared: SharedState, spawn: Spawn
+    ) -> None:
+        self._erased = erased
+        self._ids = ids
+        self._shared = shared
+        self._spawn = spawn
         self._send = send
-        self._orders = cluster.shared.add_topic(f"{engine}-aborts", Order, _ORDER_SECONDS, _MAX_ORDERS)
+        self._orders = shared.add_topic(f"{engine}-aborts", Order, _ORDER_SECONDS, _MAX_ORDERS)
         self._orders.on_receive = self._receive
-        cluster.erased.filter_topic(self._orders, self._filter_order)
+        erased.filter_topic(self._orders, self._filter_order)
         self._last_issued_at = -math.inf
         self._open: set[OpenRequest] = set()
         self._index: dict[str, set[OpenRequest]] = {}  # By ID and by stem.
@@ -102,7 +110,7 @@ class AbortTracker:
         self._open.add(request)
         for key in _list_keys(request):
             self._index.setdefault(key, set()).add(request)
-        if self._cluster.shared.to_fleet_time(request.arrived) <= self._last_issued_at:
+        if self._shared.to_fleet_time(request.arrived) <= self._last_issued_at:
             for order in self._orders.read().values():
                 self._apply_to(request, order, order.ids)
 
@@ -129,11 +137,11 @@ class AbortTracker:
         shared_ids = [each for each in order.ids if len(each) <= _MAX_SHARED_ID_CHARS]
         for start in range(0, len(shared_ids) or int(order.aborts_all), _MAX_ORDER_IDS):
             part = replace(order, ids=tuple(shared_ids[start : start + _MAX_ORDER_IDS]))
-            self._orders.put(self._cluster.ids.draw(12), part)
-        await self._cluster.shared.sync_now()
+            self._orders.put(self._ids.draw(12), part)
+        await self._shared.sync_now()
 
     def _filter_order(self, _key: str, order: Order) -> Order | None:
-        return None if order.tenant and self._cluster.erased.covers(order.tenant, order.issued_at) else order
+        return None if order.tenant and self._erased.covers(order.tenant, order.issued_at) else order
 
     def _receive(self, key: str, _: Order | None) -> None:
         if order := self._orders.get(key):
@@ -152,7 +160,7 @@ class AbortTracker:
                 self._apply_to(request, order, (id_,))
 
     def _apply_to(self, request: OpenRequest, order: Order, ids: Sequence[str]) -> None:
-        if order.tenant not in (None, request.tenant) or self._cluster.shared.to_fleet_time(request.arrived) > order.issued_at:
+        if order.tenant not in (None, request.tenant) or self._shared.to_fleet_time(request.arrived) > order.issued_at:
             return
         named = {each for each in ids if _is_named(request, each)}
         if not (named or order.aborts_all):
@@ -166,7 +174,7 @@ class AbortTracker:
         elif is_new:
             if request.ending:
                 request.ending.cancel()
-            request.ending = self._cluster.spawn(self._end_at_instance(request, is_sent=order.is_sent))
+            request.ending = self._spawn(self._end_at_instance(request, is_sent=order.is_sent))
 
     async def _end_at_instance(self, request: OpenRequest, *, is_sent: bool) -> None:
         """Have the decode instance abort the named prompts once it has them. If those are all and it fails to, end them here."""

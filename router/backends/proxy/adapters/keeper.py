@@ -15,18 +15,20 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
+from kvferry.clock import Clock
 from kvferry.common.backoff import double_delay
 from kvferry.common.logs import shown
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.adapters import MAX_ADAPTERS
 from kvferry.common.supervisor import report_failure, restarting, surviving
 from kvferry.errors import NoWorkersError, Stage, Where
+from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.adapters import calls
 from kvferry.router.backends.proxy.adapters.plan import FailedRepair, Order
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
-from kvferry.router.shared.state import DAY
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import DAY, SharedState
 
 log = logging.getLogger(__name__)
 
@@ -58,11 +60,22 @@ class _InstanceState:
 class AdapterKeeper:
     """The orders for the instances of one engine."""
 
-    def __init__(self, cluster: Cluster, engine: str, monitors: Mapping[str, ProxyMonitor]) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        engine: str,
+        monitors: Mapping[str, ProxyMonitor],
+        *,
+        clock: Clock,
+        peers: Peers,
+        registry: Registry,
+        shared: SharedState,
+    ) -> None:
+        self._clock = clock
+        self._peers = peers
+        self._registry = registry
+        self._shared = shared
         self._engine = engine
         self._monitors = monitors
-        shared = cluster.shared
         self._orders = shared.add_topic(f"{engine}-adapters", Order, _LOADED_SECONDS, 2 * MAX_ADAPTERS)
         # The instances that have missed a call. Their model lists do not show that if the path has stayed the same.
         self._outdated = shared.add_topic(f"{engine}-adapter-outdated", str, DAY, MAX_ADAPTERS)
@@ -92,7 +105,7 @@ class AdapterKeeper:
 
     def list_ready(self, model: str | None = None) -> list[ProxyMonitor]:
         """Return the ready instances of one base model, or of all."""
-        records = self._cluster.registry.records
+        records = self._registry.records
         ready = [each for name, each in self._monitors.items() if name in records and records[name].is_ready]
         return ready if model is None else [each for each in ready if model in each.instance.models]
 
@@ -108,7 +121,7 @@ class AdapterKeeper:
     @contextlib.asynccontextmanager
     async def hold(self, name: str) -> AsyncIterator[None]:
         """Pause all routers' repairs of an adapter, and this router's other calls for it, during an operator's call."""
-        shared = self._cluster.shared
+        shared = self._shared
         async with self._locks.setdefault(name, asyncio.Lock()):
             self._callers.put(name, shared.router_id)
             try:
@@ -166,7 +179,7 @@ class AdapterKeeper:
 
     def _is_servable(self, name: str) -> bool:
         sides = (0, 1) if self._engine == SGLANG else (1,)  # A vLLM decode instance can also serve a request alone.
-        return all(self._cluster.registry.list_ready(name, self._engine, side) for side in sides)
+        return all(self._registry.list_ready(name, self._engine, side) for side in sides)
 
     def _get_state(self, monitor: ProxyMonitor) -> _InstanceState:
         return self._states.setdefault(monitor.client.name, _InstanceState())
@@ -222,12 +235,12 @@ class AdapterKeeper:
 
     def _is_held(self, name: str) -> bool:
         caller = self._callers.get(name)
-        return caller is not None and not self._cluster.peers.has_stopped(caller)
+        return caller is not None and not self._peers.has_stopped(caller)
 
     def _start_repair(self, monitor: ProxyMonitor, name: str) -> asyncio.Task[None] | None:
         """Return the running repair, or None if the last one has only just failed."""
         repair = self._get_state(monitor).repairs.setdefault(name, _Repair())
-        if self._tasks and repair.task is None and self._cluster.clock.now() >= repair.retry_at:
+        if self._tasks and repair.task is None and self._clock.now() >= repair.retry_at:
             repair.task = self._tasks.create_task(self._run_repair(monitor, name, repair))
         return repair.task
 
@@ -239,13 +252,13 @@ class AdapterKeeper:
             repair.failure = "an internal error, which the router's log describes"
         repair.task = None
         repair.retry_seconds = double_delay(repair.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS) if repair.failure else 0
-        repair.retry_at = self._cluster.clock.now() + repair.retry_seconds
+        repair.retry_at = self._clock.now() + repair.retry_seconds
 
     async def _repair(self, monitor: ProxyMonitor, name: str) -> str:
         """Return why the repair has failed, or an empty string."""
         headers = monitor.client.key.get_headers()
         await calls.refresh(monitor, headers)
-        await self._cluster.shared.sync_now()  # The difference may be the work of a call to another router.
+        await self._shared.sync_now()  # The difference may be the work of a call to another router.
         order = self._find_unmet(monitor, name)
         if order is None:
             return ""

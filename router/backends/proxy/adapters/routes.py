@@ -17,6 +17,7 @@ from kvferry.common.logs import shown
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.adapters import MAX_ADAPTERS, MAX_BODY_BYTES, VERSION_HEADER
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
+from kvferry.router.admission.peers import Peers
 from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
 from kvferry.router.api.errors import error_response, json_response, plain_error_response
 from kvferry.router.api.headers import filter_headers
@@ -24,7 +25,9 @@ from kvferry.router.backends.proxy.adapters import calls, sagemaker
 from kvferry.router.backends.proxy.adapters.plan import Order, Result, choose_model, choose_response
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads import bodies
 
 audit = logging.getLogger("kvferry.audit")
@@ -37,9 +40,11 @@ _NO_SUCH_ROUTE = b'{"detail":"Not Found"}'
 class AdapterRoutes:
     """Passes an operator's call to all ready instances of a model, and responds as one engine would."""
 
-    def __init__(self, backend: ProxyBackend[Any]) -> None:
+    def __init__(self, backend: ProxyBackend[Any], *, catalog: Catalog, peers: Peers, registry: Registry) -> None:
         self._backend = backend
-        self._cluster = backend.cluster
+        self._catalog = catalog
+        self._peers = peers
+        self._registry = registry
         self._keeper = backend.adapters
         self._running: set[asyncio.Task[web.Response]] = set()
 
@@ -82,7 +87,7 @@ class AdapterRoutes:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         response = await asyncio.shield(task)
-        if response.status == 200 and self._cluster.peers.has_any():
+        if response.status == 200 and self._peers.has_any():
             await asyncio.sleep(_SPREAD_SECONDS)
         return response
 
@@ -121,7 +126,7 @@ class AdapterRoutes:
 
     def _build_order(self, name: str, body: dict[str, Any], *, is_load: bool) -> Order:
         previous = self._keeper.get_order(name)
-        instances = [record.instance for record in self._cluster.registry.records.values()]
+        instances = [record.instance for record in self._registry.records.values()]
         owners = {each.models[0] for each in instances if name in each.models}
         if previous and previous.is_loaded:
             owners.add(previous.model)
@@ -139,7 +144,7 @@ class AdapterRoutes:
 
     def _list_bases(self) -> dict[str, str]:
         """Return the engine's base models by each of their names, including those that have no instances at present."""
-        known = self._cluster.registry.known_models.values()
+        known = self._registry.known_models.values()
         bases = {each.base: each.base for each in known if each.engine == self._backend.engine and not each.is_unloaded}
         for monitor in self._keeper.list_ready():
             bases |= dict.fromkeys(monitor.cache.models, monitor.instance.models[0])
@@ -178,14 +183,14 @@ class AdapterRoutes:
         """Unload an adapter that no ready instance has, as when its pool is scaled to zero."""
         self._keeper.record(order, done=())
         with contextlib.suppress(KvferryError):
-            self._cluster.catalog.forget(order.name)
+            self._catalog.forget(order.name)
         return json_response({"success": True})
 
     def _require_any(self, targets: Sequence[ProxyMonitor]) -> None:
         if targets:
             return
         engine = self._backend.engine
-        engines = {each.engine for each in self._cluster.registry.known_models.values()}
+        engines = {each.engine for each in self._registry.known_models.values()}
         if engines and engine not in engines:
             hint = "vLLM has /v1/load_lora_adapter and /adapters, and SGLang has /load_lora_adapter."
             raise NotFoundError(f"this route is for {engine}, which the fleet does not run", hint=hint)

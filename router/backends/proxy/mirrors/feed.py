@@ -10,13 +10,14 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.cache_runs import HEARTBEAT_SECONDS, LENGTH, PATH, Update
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client, EngineCrashedError
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.engine_cache import EngineCache
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ class _Pacing:
         self.applying = asyncio.Lock()
 
 
-_pacings = WeakKeyDictionary[Cluster, _Pacing]()
+_pacings = WeakKeyDictionary[Registry, _Pacing]()
 
 
 def list_feeds(num_ranks: int) -> list[str]:
@@ -57,13 +58,16 @@ class FeedMirror(CacheMirror):
 
     is_delayed = True
 
-    def __init__(self, client: Client, cluster: Cluster, role: Role, endpoint: str, cache: EngineCache) -> None:
+    def __init__(
+        self, client: Client, role: Role, endpoint: str, cache: EngineCache, *, clock: Clock, registry: Registry
+    ) -> None:
         super().__init__(endpoint, cache)
         cache.has_events = False
         self._client = client
-        self._cluster = cluster
+        self._clock = clock
+        self._registry = registry
         self._role = role
-        self._pacing = _pacings.setdefault(cluster, _Pacing())
+        self._pacing = _pacings.setdefault(registry, _Pacing())
         self._next_number = 0
         self._has_warned = False
 
@@ -73,7 +77,7 @@ class FeedMirror(CacheMirror):
             async with self._pacing.connecting:
                 await asyncio.sleep(_CONNECT_SPACING_SECONDS)
             self._next_number = 0
-            started = self._cluster.clock.now()
+            started = self._clock.now()
             is_transient = await self._follow()
             if not (is_transient or self._next_number):
                 self.refused_at = started
@@ -99,7 +103,7 @@ class FeedMirror(CacheMirror):
             return False
 
     def _choose_interval(self) -> float:
-        records = self._cluster.registry.records
+        records = self._registry.records
         num_ranks = len(records) * (records[self._client.name].num_ranks if self._client.name in records else 1)
         seconds = max(_MIN_INTERVAL_SECONDS, num_ranks / _MAX_UPDATE_RATE)
         return min(_MAX_INTERVAL_SECONDS, seconds if self._role.prefills else _DECODE_SLOWDOWN * seconds)
@@ -124,7 +128,7 @@ class FeedMirror(CacheMirror):
                 del buffer[:end]
 
     def _is_instance_ready(self) -> bool:
-        record = self._cluster.registry.records.get(self._client.name)
+        record = self._registry.records.get(self._client.name)
         return record is not None and record.is_ready
 
     def _apply_update(self, update: Update) -> None:

@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import ChainMap
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
+from random import Random
 from typing import Any, NamedTuple
 
+from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.common.prefixes.lookahead_keys import shift_prompt, split_salt
 from kvferry.common.protocol.trails import Feature
-from kvferry.errors import OverloadedError
+from kvferry.common.supervisor import Spawn
+from kvferry.errors import KvferryError, OverloadedError
 from kvferry.keys import BlockKey, Fingerprint, Namespace
+from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.mirrors.search import PromptSearch
@@ -24,13 +29,14 @@ from kvferry.router.backends.proxy.prefixes.media import cut_opening, extend_hit
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.cached_runs import remember_salt
 from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads.raw import retain
 from kvferry.router.request.tokens import HAS_CORE, Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
+from kvferry.router.shared.erased import ErasedTenants
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]
@@ -72,14 +78,32 @@ class PrefixFinder:
         engine: The kind of the instances. Only the stores of vLLM are searched.
     """
 
-    def __init__(self, cluster: Cluster, *, is_predictive: bool, engine: str = VLLM) -> None:
+    def __init__(
+        self,
+        *,
+        is_predictive: bool,
+        engine: str = VLLM,
+        clock: Clock,
+        directory: Directory,
+        erased: ErasedTenants,
+        get_directory_error: Callable[[], KvferryError | None],
+        metrics: Metrics,
+        registry: Registry,
+        rng: Random,
+        spawn: Spawn,
+    ) -> None:
         self._engine = engine
-        self._cluster = cluster
+        self._clock = clock
+        self._get_directory_error = get_directory_error
+        self._metrics = metrics
+        self._registry = registry
+        self._rng = rng
+        self._spawn = spawn
         self._is_predictive = is_predictive
-        self._index = Index(cluster.directory, cluster.clock)
-        self._tokenizer = Tokenizer(cluster.clock, engine)
-        cluster.erased.listeners.append(self._tokenizer.forget_prompts)
-        self._adapters = AdapterDigests(cluster.clock)
+        self._index = Index(directory, clock)
+        self._tokenizer = Tokenizer(clock, engine)
+        erased.listeners.append(self._tokenizer.forget_prompts)
+        self._adapters = AdapterDigests(clock)
         self._recent = RecentBlocks()
         self._monitors: dict[str, ProxyMonitor] = {}
         self._publishers: dict[str, ProxyMonitor] = {}
@@ -156,7 +180,7 @@ class PrefixFinder:
         turn = None if demand.num_media else self._tokenizer.recall(body, path)
         if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
             if turn.needs_rendering:
-                _ = self._cluster.spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))
+                _ = self._spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))
             return estimate, None
         has_plugin = Feature.RENDER in tokenizer.features
         try:
@@ -169,9 +193,7 @@ class PrefixFinder:
         longest = None
         stored_ratios = demand.stored_ratios
         fetchers = demand.fetchers
-        spaces = (
-            [] if self._cluster.directory_error else [each for each in self._stores if each.model in tokenizer.instance.models]
-        )
+        spaces = [] if self._get_directory_error() else [each for each in self._stores if each.model in tokenizer.instance.models]
         digest = None
         if adapter and spaces:
             digest = await self._adapters.find(tokenizer.client, adapter, headers, seconds) if has_plugin else None
@@ -209,7 +231,7 @@ class PrefixFinder:
         """Refine the demand from the known part of its prompt, or return None if the rest could change its placement."""
         known_hits = dict(demand.hit_ratios)
         chains, _ = self._apply_events(known_hits, root, turn.known)
-        hits = estimate_hits(turn, known_hits, self._cluster.registry.records, self._cluster.clock.now())
+        hits = estimate_hits(turn, known_hits, self._registry.records, self._clock.now())
         if hits is None or not hits.keys() <= self._publishers.keys():
             return None
         return replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=_pack(chains))
@@ -229,11 +251,11 @@ class PrefixFinder:
 
     def _count_fallback(self, cause: str, *, is_queued: bool) -> None:
         if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.
-            self._cluster.metrics.counter("exact_routing_fallbacks").labels(cause).inc()
+            self._metrics.counter("exact_routing_fallbacks").labels(cause).inc()
 
     def _list_candidates(self, model: str, *, needs_choice: bool) -> list[Sequence[str]]:
         """Return the ready instances of each role, prefill first. With ``needs_choice``, omit a role with only one engine."""
-        registry = self._cluster.registry
+        registry = self._registry
         roles: list[Sequence[str]] = []
         for side in (0, 1):
             names = registry.list_ready(model, self._engine, side)
@@ -249,10 +271,10 @@ class PrefixFinder:
         """Return a lightly loaded tracked instance of the first role that has any, if possible one that renders every API."""
 
         def rank(name: str) -> tuple[bool, float]:
-            return Feature.RENDER not in self._monitors[name].features, self._cluster.registry.records[name].load
+            return Feature.RENDER not in self._monitors[name].features, self._registry.records[name].load
 
         for names in candidates if self._monitors else ():
-            start = self._cluster.rng.randrange(len(names))
+            start = self._rng.randrange(len(names))
             rotated = chain(names[start:], names[:start])
             if tracked := list(islice(filter(self._monitors.__contains__, rotated), _NUM_TOKENIZERS)):
                 return self._monitors[min(tracked, key=rank)]
@@ -271,7 +293,7 @@ class PrefixFinder:
 
     def _drop_estimates(self, hits: dict[str, float], search: PromptSearch, num_tokens: int) -> None:
         """Remove the history's hits where a mirror is complete, except for a prefix that is too new to have been reported."""
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         size = min(search.chains, default=_DEFAULT_BLOCK_TOKENS)
         blocks = search.hash_prompt(size)
         num_recent = self._recent.count_leading(blocks, now) * size

@@ -11,10 +11,11 @@ import msgspec
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import Action, Feature, Record
 from kvferry.errors import DeadlineExceededError, KvferryError
+from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.movable import Movable
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads.bodies import write
 from kvferry.router.request.move import Move
 
@@ -26,8 +27,9 @@ _MAX_TAKEOVER_POLL_SECONDS = 0.5
 class Handover:
     """Carries out the steps of moves between the instances of ``monitors``."""
 
-    def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
-        self._cluster = cluster
+    def __init__(self, monitors: Mapping[str, ProxyMonitor], *, peers: Peers, registry: Registry) -> None:
+        self._peers = peers
+        self._registry = registry
         self._monitors = monitors
 
     async def fetch_prompt(self, attempt: Movable) -> None:
@@ -57,7 +59,7 @@ class Handover:
         num_tokens = attempt.count_room()
         # Every router has read the same load report, so each may use only its share of the room.
         if not self._checks_room(target):
-            num_tokens *= self._cluster.peers.count_routers()
+            num_tokens *= self._peers.count_routers()
         self._monitors[target].free_tokens -= num_tokens
         return num_tokens
 
@@ -77,7 +79,7 @@ class Handover:
 
     def _checks_room(self, name: str) -> bool:
         """Return whether an instance itself refuses the moves that do not fit."""
-        record = self._cluster.registry.records[name]
+        record = self._registry.records[name]
         is_off = any(each.feature == OptionalFeature.MOVE_ADMISSION for each in record.features_off)
         return record.instance.can_prove and not is_off
 

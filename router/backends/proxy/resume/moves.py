@@ -10,18 +10,22 @@ from typing import Any
 
 import msgspec
 
+from kvferry.clock import Clock
 from kvferry.common.backoff import compute_delay
 from kvferry.common.protocol.trails import Action, Feature, Offer
+from kvferry.common.supervisor import Spawn
 from kvferry.errors import Stage
+from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.handover import Handover
 from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
 from kvferry.router.backends.proxy.resume.rebalancing import Rebalancer
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.failover import cannot_continue
 from kvferry.router.request.move import Move
 from kvferry.router.request.run import Run
+from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Movable", "Mover", "has_media_url"]
 
@@ -40,16 +44,29 @@ _TRIES_PER_BACKOFF = 3
 class Mover:
     """Knows the attempts that can be moved between the instances of ``monitors``."""
 
-    def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        monitors: Mapping[str, ProxyMonitor],
+        *,
+        clock: Clock,
+        peers: Peers,
+        registry: Registry,
+        scheduler: Scheduler,
+        spawn: Spawn,
+    ) -> None:
+        self._clock = clock
+        self._registry = registry
+        self._spawn = spawn
         self._monitors = monitors
         self._leaving: Collection[str] = ()
         self._attempts: dict[Movable, float] = {}  # When each started, or last failed to move.
-        self._handover = Handover(cluster, monitors)
-        self._rebalancer = Rebalancer(cluster, monitors, self._attempts)
+        self._handover = Handover(monitors, peers=peers, registry=registry)
+        self._rebalancer = Rebalancer(
+            monitors, self._attempts, clock=clock, peers=peers, registry=registry, scheduler=scheduler, spawn=spawn
+        )
 
     def add(self, attempt: Movable) -> None:
-        self._attempts[attempt] = self._cluster.clock.now()
+        self._attempts[attempt] = self._clock.now()
 
     def remove(self, attempt: Movable) -> None:
         del self._attempts[attempt]
@@ -71,7 +88,7 @@ class Mover:
             if targets := self._list_targets(attempt, needs_output=attempt.is_stream):
                 attempt.is_asking = True
                 num_reserved = self._handover.reserve(attempt, targets[0])
-                _ = self._cluster.spawn(self._move(attempt, targets[0], num_reserved))
+                _ = self._spawn(self._move(attempt, targets[0], num_reserved))
 
     async def move_one(self, run: Run[Any]) -> Move | None:
         """Move a run to its ``destination``, although its instance stays. Return the ended move, or None if none could start."""
@@ -101,7 +118,7 @@ class Mover:
                 attempt.tried.clear()
             elif (move or offer) and attempt in self._attempts:
                 attempt.tried[target] = attempt.tried.get(target, 0) + 1
-                self._attempts[attempt] = self._cluster.clock.now()
+                self._attempts[attempt] = self._clock.now()
         finally:
             attempt.is_asking = False
         return move
@@ -166,14 +183,14 @@ class Mover:
         Staying is safe, so an instance that announces other weights is not worth the pause of a try.
         """
         if destination := attempt.run.position.destination:
-            return [destination.decode.name] if destination.decode.name in self._cluster.registry.records else []
+            return [destination.decode.name] if destination.decode.name in self._registry.records else []
         if (origin := self._monitors.get(attempt.name)) is None or attempt.name not in self._leaving:
             return []
-        now = self._cluster.clock.now()
+        now = self._clock.now()
         waited = now - self._attempts[attempt]
         min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
         ranks: dict[str, tuple[bool, int, bool, bool, int]] = {}
-        for record in self._cluster.registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
+        for record in self._registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
             instance = record.instance
             if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
                 continue
@@ -183,6 +200,6 @@ class Mover:
             num_backoffs = max(num_tries, min_tries)
             if not num_backoffs or waited >= compute_delay(num_backoffs, _FIRST_BACKOFF_SECONDS, math.inf):
                 must_recompute = not origin.instance.kv_format.can_move_to(instance.kv_format)
-                must_recompute |= self._cluster.registry.stalled_links.separates(origin.instance, instance)
+                must_recompute |= self._registry.stalled_links.separates(origin.instance, instance)
                 ranks[instance.name] = (not instance.can_prove, num_tries, must_recompute, not record.is_decoding, record.load)
         return sorted(ranks, key=ranks.__getitem__)

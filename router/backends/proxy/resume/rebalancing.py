@@ -9,15 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Hashable, Mapping
 
+from kvferry.clock import Clock
 from kvferry.common.backoff import double_delay
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.supervisor import Spawn
+from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.handover import Handover
 from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.move import Move
 from kvferry.router.scheduling.moves import Round
+from kvferry.router.scheduling.scheduler import Scheduler
 
 # The longest pause of a stream. After that, its client gets what the source has generated meanwhile.
 _MOVE_SECONDS = 4.0
@@ -56,12 +60,25 @@ class Rebalancer:
         leaving: The instances that are being emptied. They take no part, and their requests get the room first.
     """
 
-    def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor], attempts: Collection[Movable]) -> None:
+    def __init__(
+        self,
+        monitors: Mapping[str, ProxyMonitor],
+        attempts: Collection[Movable],
+        *,
+        clock: Clock,
+        peers: Peers,
+        registry: Registry,
+        scheduler: Scheduler,
+        spawn: Spawn,
+    ) -> None:
         self.leaving: Collection[str] = ()
-        self._cluster = cluster
+        self._clock = clock
+        self._registry = registry
+        self._scheduler = scheduler
+        self._spawn = spawn
         self._monitors = monitors
         self._attempts = attempts
-        self._handover = Handover(cluster, monitors)
+        self._handover = Handover(monitors, peers=peers, registry=registry)
         self._backoffs = _Backoffs()  # For attempts, and for the names of a source and a target.
         self._relieving: set[Record] = set()
 
@@ -70,18 +87,17 @@ class Rebalancer:
 
     def relieve(self, name: str) -> None:
         """Start a round if an instance, whose load has just been read, has streams that should move."""
-        cluster = self._cluster
-        source = cluster.registry.records.get(name)
+        source = self._registry.records.get(name)
         if source is None or source.duty is None or source in self._relieving:
             return
         if not self._can_send(source) or self._is_draining():
             return
-        now = cluster.clock.now()
-        moves = Round(cluster.scheduler, source, lambda target: self._can_receive(source, target, now), now)
+        now = self._clock.now()
+        moves = Round(self._scheduler, source, lambda target: self._can_receive(source, target, now), now)
         if not moves.is_over:
             self._backoffs.expire(now)
             self._relieving.add(source)
-            _ = cluster.spawn(self._run_round(moves))
+            _ = self._spawn(self._run_round(moves))
 
     async def _run_round(self, moves: Round) -> None:
         source = moves.source
@@ -95,7 +111,7 @@ class Rebalancer:
                     continue
                 moves.count_move()
                 if move := await self._start(moves, attempt):
-                    endings.append(self._cluster.spawn(self._finish(attempt, move)))
+                    endings.append(self._spawn(self._finish(attempt, move)))
                     await asyncio.sleep(_STAGGER_SECONDS)
             if endings:
                 await asyncio.wait(endings)
@@ -114,7 +130,7 @@ class Rebalancer:
             may_start = has_output and self._can_send(moves.source) and not self._is_draining()
             target = self._choose_target(moves, attempt) if may_start else None
             if target and attempt.run.move(target.instance.name, seconds=_MOVE_SECONDS, is_optional=True):
-                moves.reserve_link(target, self._cluster.clock.now())
+                moves.reserve_link(target, self._clock.now())
                 move = attempt.run.position.move
         finally:
             attempt.is_asking = move is not None
@@ -134,20 +150,20 @@ class Rebalancer:
             return
         self._postpone(attempt)
         if move.error:
-            self._backoffs.extend((attempt.name, target), self._cluster.clock.now(), _FIRST_BACKOFF_SECONDS)
+            self._backoffs.extend((attempt.name, target), self._clock.now(), _FIRST_BACKOFF_SECONDS)
 
     def _postpone(self, attempt: Movable) -> None:
         """An attempt waits for longer than its instances, so that one which is always refused does not hold up the others."""
         if attempt in self._attempts:
-            self._backoffs.extend(attempt, self._cluster.clock.now(), 2 * _FIRST_BACKOFF_SECONDS)
+            self._backoffs.extend(attempt, self._clock.now(), 2 * _FIRST_BACKOFF_SECONDS)
 
     def _choose_target(self, moves: Round, attempt: Movable) -> Record | None:
         """Return the instance to which an attempt should move now, if any."""
         demand = attempt.run.position.demand
         if demand is None or not self._may_move(attempt):
             return None
-        now = self._cluster.clock.now()
-        suspended = self._cluster.registry.ledger.find_suspended(attempt.model, now)
+        now = self._clock.now()
+        suspended = self._registry.ledger.find_suspended(attempt.model, now)
         num_needed = attempt.count_room()
         allowed = []
         for target in moves.targets:
@@ -164,7 +180,7 @@ class Rebalancer:
         run = attempt.run
         if attempt not in self._attempts or not (attempt.follows_duties and run.may_move) or run.awaits_handoff:
             return False
-        if self._backoffs.is_waiting(attempt, self._cluster.clock.now()):
+        if self._backoffs.is_waiting(attempt, self._clock.now()):
             return False
         if attempt.must_stay is None:
             attempt.must_stay = has_media_url(attempt.body)
@@ -190,11 +206,11 @@ class Rebalancer:
         key = source.instance.name, target.instance.name
         if target.cooldown_until > now or self._backoffs.is_waiting(key, now):
             return False
-        if not self._takes_part(target) or self._cluster.registry.is_blocked(key):
+        if not self._takes_part(target) or self._registry.is_blocked(key):
             return False
         return source.instance.kv_format.can_move_to(target.instance.kv_format)
 
     def _takes_part(self, record: Record) -> bool:
         name = record.instance.name
-        is_listed = self._cluster.registry.records.get(name) is record and name not in self.leaving
+        is_listed = self._registry.records.get(name) is record and name not in self.leaving
         return is_listed and record.is_ready and record.instance.can_prove and not (record.is_paused or record.is_isolated)

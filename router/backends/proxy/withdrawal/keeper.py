@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from kvferry.clock import Clock
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.withdrawals import (
     MAX_WITHDRAWALS,
@@ -25,11 +26,12 @@ from kvferry.common.protocol.withdrawals import (
     merge_withdrawals,
     sign_order,
 )
+from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.shared.state import DAY
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import DAY, SharedState
 
 _CALL_SECONDS = 10.0
 _UNSUPPORTED = "it runs without the feature `withdrawal`, so restart it"
@@ -47,11 +49,23 @@ class WithdrawalKeeper:
         get_audit_key: Returns the key that signs orders.
     """
 
-    def __init__(self, cluster: Cluster, engine: str, monitors: Mapping[str, ProxyMonitor]) -> None:
+    def __init__(
+        self,
+        engine: str,
+        monitors: Mapping[str, ProxyMonitor],
+        *,
+        clock: Clock,
+        registry: Registry,
+        shared: SharedState,
+        spawn: Spawn,
+    ) -> None:
         self.get_audit_key: Callable[[], str] = lambda: ""
-        self._cluster = cluster
+        self._clock = clock
+        self._registry = registry
+        self._shared = shared
+        self._spawn = spawn
         self._monitors = monitors
-        self._topic = cluster.shared.add_topic(f"{engine}-withdrawals", Withdrawal, 365 * DAY, MAX_WITHDRAWALS)
+        self._topic = shared.add_topic(f"{engine}-withdrawals", Withdrawal, 365 * DAY, MAX_WITHDRAWALS)
         self._topic.on_receive = lambda *_: self._note_change()
         self._is_spread_due = False
 
@@ -100,12 +114,12 @@ class WithdrawalKeeper:
 
     def apply(self) -> None:
         """Take the withdrawn instances out of service. Call this when instances may have arrived."""
-        registry = self._cluster.registry
+        registry = self._registry
         if not (registry.withdrawn or self._topic.read()):
             return
         for name, monitor in self._monitors.items():
             if withdrawal := self.find_exclusion(monitor):
-                registry.withdraw(name, _build_error(withdrawal), self._cluster.clock.now())
+                registry.withdraw(name, _build_error(withdrawal), self._clock.now())
             elif name in registry.withdrawn:
                 registry.withdrawn.remove(name)
                 registry.check_soon(name)
@@ -127,18 +141,18 @@ class WithdrawalKeeper:
         """Update a model's engines. Return, by the label of each one in service, why it may still have withdrawn KV, or ""."""
         monitors = self.list_instances(models)
         problems = await gather_paced(self._try_update, monitors)
-        registry = self._cluster.registry
+        registry = self._registry
         serving = registry.records.keys() - registry.withdrawn
         return {each.instance.label: why for each, why in zip(monitors, problems, strict=True) if each.client.name in serving}
 
     def _read_fleet_time(self) -> float:
-        return self._cluster.shared.to_fleet_time(self._cluster.clock.now())
+        return self._shared.to_fleet_time(self._clock.now())
 
     def _note_change(self) -> None:
         self.apply()
         if not self._is_spread_due:
             self._is_spread_due = True
-            _ = self._cluster.spawn(self._update_all())
+            _ = self._spawn(self._update_all())
 
     async def _update_all(self) -> None:
         """Update the engines together, because they refuse each other's hand-offs while they differ."""

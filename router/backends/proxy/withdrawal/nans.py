@@ -10,17 +10,19 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
+from random import Random
 
 from msgspec.structs import replace
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.trails import Feature
 from kvferry.common.protocol.withdrawals import KvStatus, Withdrawal
 from kvferry.common.supervisor import restarting
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.withdrawal.canaries import Result, run_canaries
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper, get_base_models
-from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG
+from kvferry.router.fleet.registry import Registry
 
 _POLL_SECONDS = 0.5
 # The time between the canaries of an instance that keeps reporting NaNs. The others of its model get one in _RECENT_SECONDS.
@@ -57,14 +59,17 @@ class NanWatcher:
 
     def __init__(
         self,
-        cluster: Cluster,
         monitors: Mapping[str, ProxyMonitor],
         keeper: WithdrawalKeeper,
         withdraw: Callable[[Withdrawal], Awaitable[object]],
+        *,
+        clock: Clock,
+        registry: Registry,
+        rng: Random,
     ) -> None:
-        self._registry = cluster.registry
-        self._now = cluster.clock.now
-        self._rng = cluster.rng
+        self._registry = registry
+        self._now = clock.now
+        self._rng = rng
         self._monitors = monitors
         self._keeper = keeper
         self._withdraw = withdraw

@@ -110,7 +110,7 @@ class Fleet:
         self.leaving = {"source"}
         clock = SimpleNamespace(now=self.loop.time)
         peers = SimpleNamespace(count_routers=lambda: 2)
-        self.mover = Mover(SimpleNamespace(registry=registry, clock=clock, peers=peers, spawn=self.loop.create_task), monitors)
+        self.mover = Mover(monitors, registry=registry, clock=clock, peers=peers, spawn=self.loop.create_task, scheduler=None)
 
     def add_request(self, stream=True, **record):
         trail = Trail("id")
