@@ -85,7 +85,7 @@ def open_cache(name, config, max_tokens, room):
     ranks = []
     for pp_rank, pcp_rank, tp_rank in product(range(config.pp), range(config.pcp), range(config.tp)):
         topology = Topology(tp_rank, config.tp, pp_rank, config.pp, pcp_rank=pcp_rank, pcp_size=config.pcp, dcp_size=config.dcp)
-        ranks.append((topology, stages[pp_rank], allocate(config, stages[pp_rank])))
+        ranks.append((topology, stages[pp_rank], allocate(config, layers, stages[pp_rank])))
     modules = make_modules(config, layers)
     return SimpleNamespace(model=Model(config, layers, ranks), scheduled=scheduled, modules=modules, stages={})
 
