@@ -146,7 +146,8 @@ class StreamSearch:
             self.best_stream_rate = faster  # This is each stream's own limit, even if they were once faster.
         else:
             confirmed_rate = min(sample.rate, self._previous.rate)  # One sample can be a burst after a pause.
-            self.best_stream_rate = max(self.best_stream_rate, confirmed_rate / sample.num_streams)
+            num_sufficient = min(sample.num_streams, self._previous.num_streams)
+            self.best_stream_rate = max(self.best_stream_rate, confirmed_rate / num_sufficient)
 
     def _update_link_rate(self, sample: Sample) -> None:
         """Follow a rise quickly, and a fall slowly."""

@@ -134,7 +134,8 @@ class TunedLink(ReconnectingLink):
                 self._sampled_at = now
                 self._controls.set_slice_bytes(_choose_slice_bytes(sample.stream_rate))
                 num_wanted = search.choose(sample, min(self._max_streams, BUDGET.fair_share))
-                self._controls.set_max_unacked(_choose_window_bytes(search.best_stream_rate, self._round_trip))
+                growth = max(1.0, num_wanted / sample.num_streams)
+                self._controls.set_max_unacked(_choose_window_bytes(search.best_stream_rate, self._round_trip, growth))
             self._resize(num_wanted, now)
         if self.lacks_one():
             self._start_reconnect()
@@ -187,8 +188,9 @@ class TunedLink(ReconnectingLink):
             self._lost_at = None
 
 
-def _choose_window_bytes(stream_rate: float, round_trip: float) -> int:
-    seconds = _WINDOW_ROUND_TRIPS * round_trip + _QUEUE_SECONDS
+def _choose_window_bytes(stream_rate: float, round_trip: float, growth: float) -> int:
+    """Return a stream's window. Streams that have just multiplied by ``growth`` may share one queue, so they divide its time."""
+    seconds = _WINDOW_ROUND_TRIPS * round_trip + _QUEUE_SECONDS / growth
     return max(2 * _MIN_SLICE_BYTES, int(stream_rate * seconds))
 
 

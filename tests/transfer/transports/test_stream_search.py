@@ -9,7 +9,7 @@ from statistics import fmean
 import pytest
 
 from kvferry.transfer.transports import stream_budget, stream_search
-from kvferry.transfer.transports.stream_search import RateSampler, StreamSearch
+from kvferry.transfer.transports.stream_search import RateSampler, Sample, StreamSearch
 
 MAX_STREAMS = 32
 TICK = 0.025
@@ -132,3 +132,9 @@ def test_budget_bounds_the_extra_streams_of_all_links(monkeypatch):
     for link in range(128):
         budget.mark(link, is_busy=True)
     assert budget.fair_share == 2
+
+
+def test_sender_that_gets_the_link_to_itself_keeps_no_streams_that_gain_nothing():
+    search = StreamSearch(2)
+    samples = [(2, 30), (8, 30), (2, 120), (8, 120)]
+    assert [search.choose(Sample(*each, n * TICK), MAX_STREAMS) for n, each in enumerate(samples)] == [8, 2, 8, 2]
