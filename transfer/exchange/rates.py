@@ -17,10 +17,14 @@ from msgspec import Struct, field
 _INITIAL_BYTES_PER_SECOND = 100e6
 _NUM_RECENT = 12
 _NUM_KEPT = 256
+# After a pause, a rate limiter passes up to this much of its rate at once. A short transfer therefore proves little.
+_BURST_SECONDS = 0.01
+# A peer is judged only on this much transfer time, because less may be a handshake or a lost packet.
+_MIN_EVIDENCE_SECONDS = 0.2
 # Below this fraction of its capacity, a link has room, so its peers are as fast as they can be.
 _FULL = 0.8
 # Competition does not explain why a peer gets less than this fraction of an equal share.
-_SLOW = 0.5
+_SLOW = 0.3
 # Peers are served until their limits add up to this multiple of the capacity.
 _USUAL_LOAD = 0.95
 _PROBING_LOAD = 1.5
@@ -28,7 +32,7 @@ _PROBING_LOAD = 1.5
 _PROBE_SECONDS = 0.4
 _PAUSE_SECONDS = 4.0
 # A probe that raises the capacity by this factor is followed by another.
-_MIN_GROWTH = 1.15
+_MIN_GROWTH = 1.25
 # A full link hides whether a slow peer has recovered, so each transfer raises that peer's limit by this factor.
 _RECOVERY = 1.02
 # A stall of this host makes all peers look slow. So that it does not outlast its burst, a rest raises all limits by this factor.
@@ -59,6 +63,14 @@ class Rates:
         self._bytes_in_flight = deque[int](maxlen=_NUM_RECENT + 1)
         self._peers: dict[Hashable, _Peer] = {}
 
+    @property
+    def capacity(self) -> float:
+        return self._capacity
+
+    def note_stall(self) -> None:
+        """Record that the link was idle for lack of requests, so that its recent rate is not held against the peers."""
+        self._bytes_in_flight.clear()
+
     def is_filled_by(self, peers: list[Hashable]) -> bool:
         """Return whether these peers leave no room for another."""
         load = sum(map(self.get_limit, peers)) / self._capacity
@@ -67,7 +79,7 @@ class Rates:
     def get_limit(self, peer: Hashable) -> float:
         """Return the rate that a peer would have if it had the link to itself."""
         known = self._peers.get(peer)
-        needs_several = 0 < self._best_of_one < _SLOW * self._capacity
+        needs_several = len(self._samples) > 2 * _NUM_RECENT and self._best_of_one < _SLOW * self._capacity
         ceiling = self._best_of_one if needs_several else self._capacity
         return min(known.limit, ceiling) if known else ceiling
 
@@ -84,17 +96,23 @@ class Rates:
             del self._peers[next(iter(self._peers))]
         last_end = self._samples[0][1] if self._samples else start
         if start - last_end > _PROBE_SECONDS:
+            self.note_stall()
             for each in self._peers.values():
                 each.limit *= _RECOVERY_AT_REST
         self._samples.appendleft((start, end, num_bytes))
         known.samples.appendleft((start, end, num_bytes))
-        proven_rate = _measure_recent(known.samples, -math.inf)
-        known.rate = _measure_recent(known.samples, -math.inf, in_flight.get(peer, 0))
+        recent_bytes, recent_seconds = _sum_recent(known.samples, -math.inf)
+        proven_rate = recent_bytes / (recent_seconds + _BURST_SECONDS)
+        known.rate = (recent_bytes + in_flight.get(peer, 0)) / recent_seconds
+        has_evidence = recent_seconds >= _MIN_EVIDENCE_SECONDS or len(known.samples) == _NUM_RECENT
         self._best_of_one = max(self._best_of_one, proven_rate)
         self._best = max(self._best, proven_rate, self._measure_before(start))
-        self._capacity = max(self._best, self._previous_best)
+        self._capacity = max(self._best, self._previous_best if has_evidence else self._capacity)
         is_slow = known.rate < _SLOW * self._capacity / (len(in_flight) + 1)
-        known.limit = known.rate if is_slow or self._has_room() else max(known.limit * _RECOVERY, proven_rate)
+        if has_evidence and (is_slow or self._has_room()):
+            known.limit = known.rate
+        else:
+            known.limit = max(known.limit * _RECOVERY, proven_rate)
         self._phase_seconds_left -= end - max(start, last_end)
         if self._phase_seconds_left <= 0:
             self._end_phase(end)
@@ -111,11 +129,12 @@ class Rates:
         return num_bytes / (end - start)
 
     def _has_room(self) -> bool:
-        if len(self._peers) == 1 or len(self._samples) <= _NUM_RECENT:
+        if len(self._peers) == 1 or len(self._bytes_in_flight) <= _NUM_RECENT:
             return False
         # When transfers are added, they take bandwidth for a while before any of them ends.
         unfinished = self._bytes_in_flight[-1] - min(self._bytes_in_flight)
-        return _measure_recent(self._samples, self._samples[_NUM_RECENT][1], unfinished) < _FULL * self._capacity
+        num_bytes, seconds = _sum_recent(self._samples, self._samples[_NUM_RECENT][1])
+        return num_bytes + unfinished < _FULL * self._capacity * seconds
 
     def _end_phase(self, now: float) -> None:
         has_grown = self._is_probing and self._best >= _MIN_GROWTH * self._previous_best
@@ -129,9 +148,9 @@ class Rates:
         self._phase_seconds_left = _PROBE_SECONDS if self._is_probing else _PAUSE_SECONDS
 
 
-def _measure_recent(samples: _Samples, since: float, extra_bytes: int = 0) -> float:
-    """Return the bytes of the last transfers, divided by the time after ``since`` in which any of them ran."""
-    num_bytes = extra_bytes
+def _sum_recent(samples: _Samples, since: float) -> tuple[int, float]:
+    """Return the bytes of the last transfers, and the time after ``since`` in which any of them ran."""
+    num_bytes = 0
     seconds = 0.0
     counted_from = math.inf
     for first, last, size in islice(samples, _NUM_RECENT):
@@ -140,4 +159,4 @@ def _measure_recent(samples: _Samples, since: float, extra_bytes: int = 0) -> fl
         if start < counted_from:
             seconds += min(last, counted_from) - start
             counted_from = start
-    return num_bytes / seconds if seconds > 0 else math.inf
+    return num_bytes, seconds

@@ -3,8 +3,9 @@
 Hand-offs that share a full link equally all end late. So they take turns, the shortest first, and otherwise in the order of their
 arrival. Neither depends on a clock or on progress, so the ranks of a request agree without exchanging a message.
 
-A hand-off waits only while others of its tenant that precede it keep the link full. Those never wait for it, so turns cannot
-deadlock. Tenants do not wait for each other here, because the link's fair queue divides the bandwidth among them.
+A hand-off waits only while others of its tenant keep the link full: those that precede it, or parts that are already in flight.
+Neither needs a later turn to end, so turns cannot deadlock. Tenants do not wait for each other here, because the link's fair
+queue divides the bandwidth among them.
 
 A decode rank applies this to its requests, and a prefill sidecar to its transfers. Each of those is a *part* of a hand-off.
 """
@@ -12,6 +13,7 @@ A decode rank applies this to its requests, and a prefill sidecar to its transfe
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from itertools import count
 from operator import attrgetter
@@ -27,13 +29,23 @@ T = TypeVar("T")
 # Shorter parts would let a short hand-off start sooner, but each costs both sidecars CPU time.
 _PART_SECONDS = 0.03
 _MIN_PART_BYTES = 1 << 20
+# The parts in flight must outlast a stall of either host. They grow after each stall, and shrink again with each delivery.
+_MAX_PART_SECONDS = 0.24
+_GROWTH = 1.5
+_DECAY = 0.97
+# Parts are sized for this multiple of a slow peer's rate. Smaller ones would themselves keep it slow.
+_HEADROOM = 2
 # Less than this fraction of a part does not keep the link busy until another hand-off has started.
 _MIN_BACKLOG = 0.5
+# The next peer gets its first request when fewer parts than this are left, so that the link stays busy during the round trip.
+_HANDOVER_PARTS = 1.25
 # The oldest waiting hand-off sends one byte for this many that overtake it, from this long after it first had to wait.
 _MAX_OVERTAKING = 15
 _GRACE_SECONDS = 1.0
 # A hand-off is overdue if it has made no progress for this multiple of the time that its peer's bytes in flight should take.
 _OVERDUE = 2.0
+# That time allows for sharing the link among this many peers. Without a bound, each silent peer would prolong it.
+_MAX_SHARERS = 3
 
 _by_place = attrgetter("num_tokens", "number")
 
@@ -47,6 +59,9 @@ class Turn(Struct, Generic[T], eq=False):
         max_silence: After this many seconds without progress, it no longer keeps others waiting.
         is_backlogged: Whether it has more to send as soon as one of its parts ends or it gets staging slots.
         is_owed: Whether its last admission was out of order, so that it does not starve.
+        is_long: Whether it lets the few parts of later hand-offs drain before it starts. Otherwise each arrival of a burst would
+            add its parts to a full link, ahead of the shorter ones that are about to arrive.
+        awaits_link: Whether it was last refused because other peers fill the link. No later hand-off then passes it.
     """
 
     owner: T
@@ -62,6 +77,8 @@ class Turn(Struct, Generic[T], eq=False):
     owed_from: float = math.inf
     is_backlogged: bool = False
     is_owed: bool = False
+    is_long: bool = False
+    awaits_link: bool = False
 
 
 class Turns(Generic[T]):
@@ -80,6 +97,7 @@ class Turns(Generic[T]):
         self._max_parts_ahead = max_parts_ahead
         self._numbers = count()
         self._rates = Rates()
+        self._part_seconds = _PART_SECONDS
 
     @property
     def is_empty(self) -> bool:
@@ -90,11 +108,18 @@ class Turns(Generic[T]):
         return Turn(owner, name, peer, namespace and get_tenant(namespace), num_tokens, next(self._numbers), max_silence)
 
     def choose_part_bytes(self, peer: Hashable) -> int:
-        return max(_MIN_PART_BYTES, int(self._rates.get_limit(peer) * _PART_SECONDS))
+        rate = min(self._rates.capacity, _HEADROOM * self._rates.get_limit(peer))
+        return max(_MIN_PART_BYTES, int(rate * self._part_seconds))
+
+    def note_stall(self) -> None:
+        """Record that all parts in flight ended before the next was requested, which left the link idle."""
+        self._part_seconds = min(_MAX_PART_SECONDS, _GROWTH * self._part_seconds)
+        self._rates.note_stall()
 
     def admit(self, turn: Turn[T], num_bytes: int, now: float) -> bool:
         """Return whether a hand-off may start a part of about ``num_bytes``. Otherwise it is now waiting."""
-        is_behind = bool(self._active) and self._is_behind(turn, now)
+        turn.awaits_link = False
+        is_behind = not self.is_empty and self._is_behind(turn, now)
         turn.is_owed = is_behind and now >= turn.owed_from and turn.overtaken_bytes >= _MAX_OVERTAKING * num_bytes
         if is_behind and not turn.is_owed:
             self.waiting[turn] = None
@@ -109,7 +134,7 @@ class Turns(Generic[T]):
         refused = set()
         for turn in sorted(self.waiting, key=_by_place):
             queue = turn.tenant, turn.peer
-            if turn in self.waiting and (turn.overtaken_bytes or queue not in refused):
+            if turn in self.waiting and (turn.overtaken_bytes or turn.awaits_link or queue not in refused):
                 yield turn
                 if turn in self.waiting:
                     refused.add(queue)
@@ -146,22 +171,34 @@ class Turns(Generic[T]):
             for turn in self._active:
                 in_flight[turn.peer] = in_flight.get(turn.peer, 0) + turn.bytes_in_flight
             self._rates.add(peer, now - seconds, now, num_bytes, in_flight)
+            self._part_seconds = max(_PART_SECONDS, _DECAY * self._part_seconds)
 
     def _is_behind(self, turn: Turn[T], now: float) -> bool:
-        ahead = self._find_ahead(turn)
-        if not ahead:
-            return False
-        own = ahead.pop(turn.peer, [])
-        return self._fills_peer(own, now) or self._fills_link(ahead, now)
-
-    def _find_ahead(self, turn: Turn[T]) -> dict[Hashable, list[Turn[T]]]:
-        """Return the active turns that precede ``turn``, by peer."""
+        rivals = [other for other in self._active if _competes(other, turn)]
         place = _by_place(turn)
-        ahead: dict[Hashable, list[Turn[T]]] = {}
-        for other in self._active:
-            if other.name != turn.name and other.tenant == turn.tenant and _by_place(other) < place:
-                ahead.setdefault(other.peer, []).append(other)
-        return ahead
+        if self._fills_peer([other for other in rivals if other.peer == turn.peer and _by_place(other) < place], now):
+            return True
+        if any(other.awaits_link and _competes(other, turn) and _by_place(other) < place for other in self.waiting):
+            return True
+        turn.awaits_link = self._fills_link(self._count_parts_ahead(turn, rivals, now))
+        return turn.awaits_link
+
+    def _count_parts_ahead(self, turn: Turn[T], rivals: list[Turn[T]], now: float) -> dict[Hashable, float]:
+        """Return how many parts each other peer has to deliver before ``turn`` starts. Overdue peers are left out."""
+        num_parts: defaultdict[Hashable, float] = defaultdict(float)
+        progressed_at: defaultdict[Hashable, float] = defaultdict(lambda: -math.inf)
+        lets_drain = turn.is_long and not turn.bytes_in_flight
+        for other in rivals:
+            peer = other.peer
+            if peer == turn.peer:
+                continue
+            part_bytes = self.choose_part_bytes(peer)
+            progressed_at[peer] = max(progressed_at[peer], other.progressed_at)
+            if _by_place(other) < _by_place(turn):
+                num_parts[peer] += _count_backlog([other]) / part_bytes
+            elif lets_drain and other.bytes_in_flight <= self._max_parts_ahead * part_bytes:
+                num_parts[peer] += other.bytes_in_flight / part_bytes
+        return {peer: parts for peer, parts in num_parts.items() if now - progressed_at[peer] <= self._predict_patience(peer)}
 
     def _fills_peer(self, ahead: list[Turn[T]], now: float) -> bool:
         """Return whether one peer's hand-offs keep it busy.
@@ -180,20 +217,21 @@ class Turns(Generic[T]):
             ahead = [each for each in ahead if each is not stalest]
         return _count_backlog(ahead) >= self._max_parts_ahead * self.choose_part_bytes(peer)
 
-    def _fills_link(self, ahead: dict[Hashable, list[Turn[T]]], now: float) -> bool:
-        """Return whether the hand-offs of other peers leave no room on the link."""
-        peers = []
-        num_parts = 0.0
-        for peer, turns in ahead.items():
-            if now - max(each.progressed_at for each in turns) <= self._predict_patience(peer):
-                peers.append(peer)
-                num_parts += _count_backlog(turns) / self.choose_part_bytes(peer)
-        return num_parts >= _MIN_BACKLOG and self._rates.is_filled_by(peers)
+    def _fills_link(self, num_parts: dict[Hashable, float]) -> bool:
+        """Return whether these peers' parts leave no room on the link."""
+        has_backlog = sum(num_parts.values()) >= min(self._max_parts_ahead, _HANDOVER_PARTS)
+        return has_backlog and self._rates.is_filled_by(list(num_parts))
 
     def _predict_patience(self, peer: Hashable) -> float:
         """Return the seconds without progress after which a hand-off with this peer is overdue."""
         num_bytes = sum(each.bytes_in_flight for each in self._active if each.peer == peer)
-        return _OVERDUE * (num_bytes / self._rates.get_limit(peer) + _PART_SECONDS)
+        num_peers = len({each.peer for each in self._active})
+        rate = min(self._rates.get_limit(peer), self._rates.capacity / min(num_peers, _MAX_SHARERS))
+        return _OVERDUE * (num_bytes / rate + self._part_seconds)
+
+
+def _competes(first: Turn[T], second: Turn[T]) -> bool:
+    return first.name != second.name and first.tenant == second.tenant
 
 
 def _count_backlog(turns: list[Turn[T]]) -> float:

@@ -34,9 +34,11 @@ __all__ = ["Incoming", "Receiver", "to_watches"]
 _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 _RETRY_SECONDS = 0.1
 _MAX_PEERS = 4096
-# Small parts cost CPU time and help only if loads compete. They are this much larger if none have done so for a while.
-_IDLE_PART_FACTOR = 8
+# Small parts cost CPU time and help only if loads compete. If none have for a while, this many make one request.
+_MAX_IDLE_PARTS = 8
 _CONTENTION_SECONDS = 60.0
+# A request is too recent to have kept the link busy if its age is below this fraction of the time that a response takes.
+_RECENT = 0.1
 
 
 class Demand(Struct, frozen=True):
@@ -46,12 +48,14 @@ class Demand(Struct, frozen=True):
         request: Any of its requests, for the hand-off's name and timeout.
         peer: Identifies the prefill engine.
         num_blocks: The number of blocks to receive, which is the same on all ranks.
+        num_tokens: The tokens in those blocks. If it is 0, each block counts as one of the pool's layout.
     """
 
     request: m.Request
     peer: Hashable
     num_blocks: int
     namespace: Namespace = NO_NAMESPACE
+    num_tokens: int = 0
 
 
 class Incoming(Struct, eq=False):
@@ -117,6 +121,7 @@ class _Segment(Struct, eq=False):
     is_owed: bool = False
     fill: int = 0
     posted_at: float = 0.0
+    may_await_prefill: bool = False
     part_bytes: int = 0  # What it counts for on the link, from getting its slots until its response.
     uploads: list[Copies] = field(default_factory=list)  # The host-to-GPU copies of this batch of blocks that are still running.
     num_uploaded: int = 0  # The number of host staging slots, counted from the first, whose copy to the GPU has started.
@@ -235,18 +240,21 @@ class Receiver:
     def _enqueue(self, load: Incoming, demand: Demand) -> None:
         """Give a load its place in the order.
 
-        A short load in place does without, if its prefill may still run. It then saves the watch, and only its sender orders it.
+        A load in place whose prefill may still run does without, unless it could hold up others. It then saves the watch and
+        arrives layer by layer, and only its sender orders it.
         """
         request = demand.request
         if any(other.demand and other.demand.request.name != request.name for other in self._loads):
             self._contended_at = self._now()
         if load.watched and not self._memory.max_blocks:
             is_short = demand.num_blocks <= MAX_CREDITS * self._count_part_blocks(demand.peer)
-            if (is_short and self._turns.is_empty) or demand.peer not in self._splitting_peers:
+            is_harmless = self._turns.is_empty and (is_short or not self._is_contended())
+            if is_harmless or demand.peer not in self._splitting_peers:
                 load.watched = ()
                 return
-        num_tokens = demand.num_blocks * self._block_tokens
+        num_tokens = demand.num_tokens or demand.num_blocks * self._block_tokens
         load.turn = self._turns.create(load, request.name, demand.peer, demand.namespace, num_tokens, request.seconds / 2)
+        load.turn.is_long = demand.num_blocks > self._count_part_blocks(demand.peer)
 
     def _advance(self, load: Incoming) -> None:
         """Request more of a load or end it, and then go on with the loads that may have waited for it."""
@@ -294,15 +302,19 @@ class Receiver:
         if not (self._memory.max_blocks or load.turn.peer in self._splitting_peers):
             return load.plan.num_left
         num_blocks = self._count_part_blocks(load.turn.peer)
-        if not load.segments and load.plan.num_left <= MAX_CREDITS * num_blocks:
+        max_unsplit_parts = MAX_CREDITS if self._is_contended() else _MAX_IDLE_PARTS
+        if not load.segments and load.plan.num_left <= max_unsplit_parts * num_blocks:
             return load.plan.num_left
+        if load.num_credits >= MAX_CREDITS and not self._is_contended():  # It was not the first of a burst.
+            return _MAX_IDLE_PARTS * num_blocks
         # Equal parts that start together also end together, and would leave the link idle until the next ones arrive.
         return max(1, num_blocks * (len(load.segments) + 1) // MAX_CREDITS)
 
     def _count_part_blocks(self, peer: Hashable) -> int:
-        is_contended = bool(self._turns.waiting) or self._now() - self._contended_at < _CONTENTION_SECONDS
-        num_bytes = self._turns.choose_part_bytes(peer) * (1 if is_contended else _IDLE_PART_FACTOR)
-        return max(1, num_bytes // self._block_bytes)
+        return max(1, self._turns.choose_part_bytes(peer) // self._block_bytes)
+
+    def _is_contended(self) -> bool:
+        return bool(self._turns.waiting) or self._now() - self._contended_at <= _CONTENTION_SECONDS
 
     def _lacks_room(self, load: Incoming, num_slots: int) -> bool:
         """Return whether a load must end a segment first. Only one without any queues for slots, so that queue stays short."""
@@ -364,10 +376,21 @@ class Receiver:
             now = self._now()
             if answer.reports[0].queue_seconds:
                 self._contended_at = now
-            # The senders' times leave out their waits, but can include earlier segments.
-            reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
-            seconds = min(reported, now - segment.posted_at)
+            if self._has_run_dry(segment, now):
+                self._turns.note_stall()
+            seconds = now - segment.posted_at
+            if segment.may_await_prefill:  # The senders' times leave out that wait, but can include earlier segments.
+                reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
+                seconds = min(reported, seconds)
             self._turns.measure(peer, segment.credit.num_slots * self._block_bytes, seconds, now)
+
+    def _has_run_dry(self, segment: _Segment, now: float) -> bool:
+        """Return whether the link has nothing left to carry after this segment, although its load has used all its credits."""
+        load = segment.load
+        if load.turn is None or not load.turn.is_backlogged or len(load.segments) < MAX_CREDITS:
+            return False
+        recent_from = now - _RECENT * (now - segment.posted_at)
+        return all(other.posted_at > recent_from for other in self._fills.values() if other.part_bytes)
 
     def _stamp_requests(self, segment: _Segment, turn: Turn[Incoming]) -> Sources:
         """Return a segment's requests with the load's place in the order, and with the wait that ends now."""
@@ -413,6 +436,7 @@ class Receiver:
         self._fills[segment.fill] = segment
         reports_grant = load.on_opened is not None
         segment.posted_at = self._now()
+        segment.may_await_prefill = load.turn is None or load.promised is not None
         sources = credit.sources if load.turn is None else self._stamp_requests(segment, load.turn)
         self._outbox.post(
             m.Fill(segment.fill, sources, wanted, num_bytes, is_first, reports_grant, reports_progress=credit.has_segments)

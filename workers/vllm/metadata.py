@@ -164,6 +164,7 @@ class Load:
         needs_checksums: Whether the rank must also fetch the prefill instance's checksums, with which vLLM verifies the KV.
         block_tokens: The block size of each group with full attention, and 0 for the others.
         namespace: The request's cache salt, which names its tenant.
+        num_tokens: Number of tokens to receive. The blocks of a packed or hybrid cache do not show it.
     """
 
     request: RequestId
@@ -179,6 +180,7 @@ class Load:
     needs_checksums: bool = False
     block_tokens: tuple[int, ...] = ()
     namespace: Namespace = NO_NAMESPACE
+    num_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -357,6 +357,7 @@ class SchedulerSide:
             block_tokens=tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members),
             needs_checksums=self._has_checksums and lacks_checksums(request),
             namespace=Namespace(request.cache_salt or ""),
+            num_tokens=tokens,
         )
         self._loads.append(planned)
         if num_provisional := self._groups.count_provisional():

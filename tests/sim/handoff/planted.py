@@ -300,8 +300,8 @@ def overtaking_never_ends(original, turns, turn, *arguments):
 
 
 @_replaces(Turns, "_fills_link", "holds up the others")
-def any_peer_fills_the_link(_, turns, ahead, now):
-    return bool(ahead)
+def any_peer_fills_the_link(_, turns, num_parts):
+    return bool(num_parts)
 
 
 @_replaces(Receiver, "_stamp_requests", "but reports")

@@ -389,7 +389,7 @@ class World:
         limits = []
         if part_bytes := self.plan.part_bytes:
             limits += [(turns, "_MIN_PART_BYTES", part_bytes), (rates, "_INITIAL_BYTES_PER_SECOND", 25 * part_bytes)]
-            limits.append((staged_receiver, "_IDLE_PART_FACTOR", 1))  # A run is a few seconds of a fleet that is already busy.
+            limits.append((staged_receiver, "_CONTENTION_SECONDS", float("inf")))  # The fleet is already busy.
         if self.full_link:  # As in the product, several parts fit into the bytes that may be in flight.
             limits += [
                 (self.loop._chance, "random", lambda: 0.5),  # No connection takes a second to open.

@@ -97,3 +97,20 @@ def test_handoffs_with_a_silent_peer_do_not_time_out_one_after_another():
     turns.begin_part(second, 10**7, 1)
     assert not turns.admit(third, 10**7, 14)
     assert turns.admit(third, 10**7, 16)
+
+
+def test_burst_of_a_rate_limiter_is_not_taken_for_the_capacity():
+    turns = Turns()
+    turns.measure("peer", 600_000, 0.001, 1)
+    assert turns.choose_part_bytes("peer") == Turns().choose_part_bytes("peer")
+
+
+def test_full_link_drains_and_then_goes_to_the_shortest_arrival():
+    turns = Turns(max_parts_ahead=4)
+    first, second, third, tiny = (turns.create(n, str(n), n, "", 4 - n, 15) for n in range(4))
+    second.is_long = third.is_long = True
+    part = turns.choose_part_bytes(0)
+    turns.begin_part(first, 3 * part, 0)
+    assert [turns.admit(turn, part, 0) for turn in (second, third, first, tiny)] == [False, False, False, True]
+    turns.end_part(first, 2 * part, 0.06)
+    assert [turns.admit(turn, part, 0.06) for turn in (first, second, third)] == [False, False, True]

@@ -225,8 +225,9 @@ class Loads:
             trace=loading.span.headers if loading.span else None,
         )
         num_missing = len(load.blocks) - load.cached_tokens // self._layout.block_tokens
+        peer = source.addresses, source.dp_rank
         # A load for which the running step waits cannot wait for others.
-        demand = None if load.in_step else Demand(request, (source.addresses, source.dp_rank), num_missing, load.namespace)
+        demand = None if load.in_step else Demand(request, peer, num_missing, load.namespace, load.num_tokens)
         parts = []
         try:
             names = self._shards.names(RequestId(load.request[-_MAX_REQUEST_ID:]))
