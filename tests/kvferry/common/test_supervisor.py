@@ -37,6 +37,8 @@ OWNED = {
     "router.backends.proxy.kv_events:CacheMirror._subscribe",
     "router.backends.proxy.mirrors.feed:FeedMirror._subscribe",
     "router.request.step_tasks:StepTasks._run",
+    "router.shared.streams:Pump.receive",
+    "router.shared.streams:Pump.send",
     "transfer.exchange.serial:Serial.run",
     "workers.feed.route:_wait_for_disconnect",
     "workers.feed.route:write_frames",
