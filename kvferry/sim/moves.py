@@ -15,6 +15,9 @@ from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.model.cluster import Cluster
 from kvferry.sim.model.engine import Job
 
+# As in the router, a stream that could not move lets the others go first.
+_BACKOFF_SECONDS = 8.0
+
 
 class Mover:
     """Knows the flight of each job that is generating."""
@@ -26,6 +29,7 @@ class Mover:
         self._rng = rng
         self._flights: dict[Job, Flight] = {}
         self._moving: set[Job] = set()
+        self._postponed: dict[Job, float] = {}
 
     @property
     def has_streams(self) -> bool:
@@ -36,6 +40,7 @@ class Mover:
         self._flights[job] = flight
 
     def remove(self, job: Job) -> Flight:
+        self._postponed.pop(job, None)
         return self._flights.pop(job)
 
     def discard(self, job: Job) -> None:
@@ -58,6 +63,8 @@ class Mover:
                 break
             if Progress.FINISHED in self._flights[job].times:  # It has just been recalled.
                 continue
+            if env.now < self._postponed.get(job, 0.0):
+                continue
             demand = self._flights[job].demand
             num_generated = job.engine.count_generated(job)
             num_tokens = job.request.num_prompt_tokens + job.num_sequences * num_generated
@@ -77,4 +84,6 @@ class Mover:
             self.num_moves += 1
             flight.first_token(self._cluster.env.now)
             flight, self._flights[job] = self._flights[job], flight
+        elif job in self._flights:
+            self._postponed[job] = self._cluster.env.now + _BACKOFF_SECONDS
         flight.finish(self._cluster.env.now)
