@@ -12,12 +12,14 @@ from typing import NamedTuple
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
 from kvferry.router.scheduling.occupancy import count_adapters, has_adapter
+from kvferry.router.scheduling.recalls import MIN_RECALL_SECONDS
 from kvferry.router.scheduling.terms import Terms
+from kvferry.types import Role
 
 # A response that has run for a while is less likely to be a short one, so a stall costs it this part of what it did at first.
 STALL_WEIGHT = 0.5
 # A second of prefill costs later prompts one second, and this many more on an instance that prefills all the time.
-BUSY_WEIGHT = 2.0
+_BUSY_WEIGHT = 2.0
 # An instance that has no other response gets this part of the prompts of its whole pool next.
 _LONE_WEIGHT = 0.75
 # A response that fills its instance costs this part of its own TPOT.
@@ -32,7 +34,7 @@ _WIRE_WEIGHT = 3.0
 _ADAPTER_WEIGHT = 0.3
 # An instance is underused if it has been busy for less than this part of the time of the one that caches the prefix.
 _UNDERUSED = 0.6
-# No request waits longer than this so that an idle instance stays free for later prompts, or keeps its cached prefixes.
+# No request waits longer than this so that an idle instance stays free for later prompts.
 _MAX_IDLE_SECONDS = 3.0
 # The part of its TTFT that a request saves where its prefix was prefetched. An equal hit elsewhere may be on disk.
 _PREFETCH_CREDIT = 0.1
@@ -43,11 +45,17 @@ class PrefillLoad(NamedTuple):
 
     busy_share: float = 0.0
     num_instances: int = 0
+    num_idle: int = 0
 
 
 def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) -> float:
     """Return how many prefills a new response meets on an instance. Each stalls it, or queues elsewhere because of it."""
     return busy_share + _LONE_WEIGHT * load.busy_share * (load.num_instances - 1) / (1 + num_others)
+
+
+def weigh_later_prompts(record: Record, busy_share: float) -> float:
+    """Return the extra wait of later prompts for each second of a prefill. It never keeps a pooled instance idle."""
+    return _BUSY_WEIGHT * busy_share if record.load or record.instance.role is not Role.BOTH else 0.0
 
 
 class Pricing:
@@ -74,6 +82,8 @@ class Pricing:
         max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, load)
         self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
         self._exposure_price *= min(1.0, _count_arrivals(forecast, load))
+        # A prompt rarely meets a response, or queues because of one, while several instances are idle.
+        self._exposure_price /= max(1, load.num_idle) ** 2
         self._streams: dict[Record, tuple[float, float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
 
@@ -90,7 +100,7 @@ class Pricing:
         copy += decode_copy
         transfer = _WIRE_WEIGHT * plan.fetch
         if plan.record is not decode:
-            wire_cost = _WIRE_WEIGHT * (option.wire or forecast.guess_wire_seconds(plan.record, decode))
+            wire_cost = _WIRE_WEIGHT * (option.wire or forecast.guess_wire_seconds(plan.record, decode, plan.seconds))
             transfer += outlook.step + wire_cost
             if missed > 0 and self._is_batch_underused(decode, missed):
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
@@ -137,7 +147,7 @@ class Pricing:
         # A request slows the others on its rank as much as they slow it.
         request_cost = 2 * forecast.response.tpot_price * forecast.assess(option.decode).added_tpot * option.decode.num_ranks
         queued_cost = request_cost if record is option.decode else forecast.profile.prefill_seconds.value
-        prefill_miss = self._cold_seconds * (2 + BUSY_WEIGHT * record.backlog.get_utilization(forecast.now))
+        prefill_miss = self._cold_seconds * (2 + _BUSY_WEIGHT * record.backlog.get_utilization(forecast.now))
         decode_miss = self._cold_seconds * _DECODE_COPY_WEIGHT
         return _divide_capped(prefill_miss, queued_cost), _divide_capped(decode_miss, request_cost)
 
@@ -154,7 +164,7 @@ class Pricing:
             stall_price = backlog.responses.stall_price + backlog.num_foreign * forecast.response.stall_price
             num_batches = record.num_ranks * max(1.0, forecast.assess(record).fill)
             stall = STALL_WEIGHT * seconds * stall_price / num_batches / self._urgency
-        compute_weight = 1 + BUSY_WEIGHT * backlog.get_utilization(forecast.now)
+        compute_weight = 1 + weigh_later_prompts(record, backlog.get_utilization(forecast.now))
         copy = 0.0
         spreading = 0.0
         own_hit = max(forecast.get_hit_ratio(record), forecast.demand.stored_ratios.get(record.instance.name, 0.0))
@@ -166,8 +176,8 @@ class Pricing:
                 others_cost = copy + compute_weight * extra_seconds + _WIRE_WEIGHT * plan.fetch
                 if self._is_worth_spreading(record, copied_seconds):
                     spreading = -(others_cost + extra_seconds + plan.fetch)
-                elif not record.load and record.instance.role.decodes:
-                    spreading = min(0.0, _MAX_IDLE_SECONDS - copy)
+                elif not record.load and record.instance.role is Role.BOTH:  # A longer wait would only end in a recall.
+                    spreading = min(0.0, MIN_RECALL_SECONDS - others_cost)
         terms = self._prefills[plan] = stall, compute_weight * seconds, copy, spreading
         return terms
 

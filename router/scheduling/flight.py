@@ -372,8 +372,10 @@ class Flight:
 
     def _learn_size(self, num_tokens: int, num_bytes: int) -> None:
         size = self._profile.kv_bytes_per_token
-        if self._decode_hit < _MAX_SIZING_HIT or not size.value:
-            size.add(num_bytes, num_tokens * self._num_sent / self.num_tokens if size.value else num_tokens)
+        is_underestimated = num_bytes > 2 * size.value * num_tokens  # As after hits that were not expected.
+        if self._decode_hit < _MAX_SIZING_HIT or is_underestimated:
+            trusts_hit = size.value or self.demand.prompt_tokens  # Without token IDs, the hit is only the history's guess.
+            size.add(num_bytes, num_tokens * self._num_sent / self.num_tokens if trusts_hit else num_tokens)
         else:
             expected = self._decode_hit * num_tokens
             self._profile.decode_reuse.add(min(max(0.0, num_tokens - num_bytes / size.value), expected), expected)

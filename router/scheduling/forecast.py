@@ -194,10 +194,10 @@ class Forecast:
             first_step += max(0.0, chunk_wait, outlook.room_wait - ready - transfer)
         return Prediction(plan, decode, transfer, first_step, outlook.tpot, wire)
 
-    def guess_wire_seconds(self, sender: Record, receiver: Record) -> float:
-        """Return the likely duration of a hand-off whose size in bytes is unknown."""
+    def guess_wire_seconds(self, sender: Record, receiver: Record, delay: float = 0.0) -> float:
+        """Return the likely duration of a hand-off that starts after ``delay``, and whose size in bytes is unknown."""
         seconds = _UNKNOWN_WIRE_SHARE * self.predict_cold_seconds() * self.count_sent(receiver) / self.num_tokens
-        return seconds * self.network.guess_slowdown(sender.instance, receiver.instance)
+        return self.network.guess_seconds(sender.instance, receiver.instance, seconds, self.now + delay, self.now)
 
     def predict_work(self, plan: PrefillPlan) -> float:
         """Return the time that a prefill adds to steps which run anyway, and which already pay a step's fixed time."""
@@ -291,8 +291,10 @@ class Forecast:
         if (fill > 1 or self.demand.is_adapter) and record.load + backlog.num_foreign + num_added > 1:
             lifetime = mean_tokens * step / profile.tokens_per_step.value
             adapter_wait = lifetime * self._count_adapter_rounds(record)
-            room_wait = adapter_wait + lifetime * _count_rounds(fill)
-            prefill_wait = adapter_wait + lifetime * _count_rounds(occupancy.measure_fill(1, prompt_kv))
+            oldest = None if backlog.num_foreign else next(iter(backlog.streams), None)
+            done = min(max(0.0, self.now - oldest.start) / lifetime, 0.5) if oldest else 0.5
+            room_wait = adapter_wait + lifetime * _count_rounds(fill, done)
+            prefill_wait = adapter_wait + lifetime * _count_rounds(occupancy.measure_fill(1, prompt_kv), done)
         tpot = step / tokens_per_step
         added_tpot = (step - step_before) / tokens_per_step
         queue = self._predict_queue(record)
@@ -309,6 +311,9 @@ class Forecast:
         return 2 * _count_rounds((count_adapters(record) + 1 / record.num_ranks) / num_slots)
 
 
-def _count_rounds(fill: float) -> float:
-    """Return for how many responses in a row a request waits for room. Those that run are half done, and may end together."""
-    return fill / 2 if fill > 1 else 0.0
+def _count_rounds(fill: float, done: float = 0.5) -> float:
+    """Return for how many responses in a row a request waits for room.
+
+    Those that run may end together. They are half ``done``, unless even the oldest is younger, as in the waves of a burst.
+    """
+    return 1 - done + (fill - 1) / 2 if fill > 1 else 0.0

@@ -35,6 +35,8 @@ _EXPLAINED = 0.7
 _MIN_RELATIVE_SIZE = 0.25
 # An unreported transfer probably still runs until it is overdue by this multiple of its time. After that, its report is lost.
 _MAX_OVERDUE = 4.0
+# A link that has not been measured may be many times slower than assumed, so there a transfer may be overdue by this too.
+_MAX_UNMEASURED_OVERDUE_SECONDS = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -137,11 +139,14 @@ class Network:
         """Return how long a transfer that begins at ``start`` takes at its share of the tightest link."""
         seconds = 0.0
         for link in self._find_route(sender, receiver, is_fetch=is_fetch):
-            alone = num_bytes / (link.own if now < link.own.expires_at else link.typical).value
+            is_measured = now < link.own.expires_at
+            alone = num_bytes / (link.own if is_measured else link.typical).value
             shared = alone
             end = start + alone
             for other in link.open:
-                if other.end > start and other.start < end:
+                if not is_measured and other.start < end and start < other.end + _MAX_UNMEASURED_OVERDUE_SECONDS:
+                    shared += alone
+                elif other.end > start and other.start < end:
                     rest = other.end - other.start if other.start > start else other.end - start
                     shared += rest if rest < alone else alone  # noqa: FURB136 - min() would double the time of this loop
                 elif 0 < now - other.end < _MAX_OVERDUE * (other.end - other.start):
@@ -155,9 +160,9 @@ class Network:
         nvlink_bytes = num_bytes * self._nvlink_share.value
         return nvlink_bytes / self._nvlinks.typical.value + (num_bytes - nvlink_bytes) / self._nics.typical.value
 
-    def guess_slowdown(self, sender: Instance, receiver: Instance) -> float:
-        """Return the time of a transfer relative to one between healthy NICs, for a fleet that reports no hand-offs."""
-        return 1 / (_INITIAL_NVLINK_SPEEDUP if sender.shares_nvlink(receiver) else self.get_health(sender, receiver))
+    def guess_seconds(self, sender: Instance, receiver: Instance, lone_seconds: float, start: float, now: float) -> float:
+        """Predict a transfer of unknown size, which would take ``lone_seconds`` between two idle, healthy NICs."""
+        return self.predict_seconds(sender, receiver, lone_seconds * self._nics.typical.value, start, now)
 
     def fade(self, retention: float, now: float) -> None:
         """Let links that were too slow to be used approach their first estimate again, so that they get another try."""

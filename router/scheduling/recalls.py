@@ -17,7 +17,9 @@ from kvferry.router.scheduling.forecast import Forecast
 # A target gets only the work that lasts until the next report, by when other instances may be idle too.
 _MAX_TARGET_QUEUE_SECONDS = 2.0
 # A recall must save this much. A report may also not yet include a request that is younger.
-_MIN_SECONDS = 1.0
+MIN_RECALL_SECONDS = 1.0
+# Another router's request is seen up to this late. Each router would otherwise take its own for the one that runs.
+_MIRROR_SECONDS = 0.05
 # The requests that one router prices after one report of an instance.
 _MAX_REQUESTS = 64
 # Reports lag behind arrivals, so a request that does not stream has started only once it has seemed so for this long.
@@ -49,12 +51,14 @@ class Recalls:
     def relieve(self, source: Record, members: Sequence[Record], now: float, *, may_stall: bool) -> None:
         """Recall requests from ``source``, which has just reported its batch, to the idle ones of its pool's ``members``.
 
-        If a recall ``may_stall`` other responses, those with free slots also take requests from a full batch.
+        If a recall ``may_stall`` other responses, those with free slots also take requests from a batch that is full or
+        stands still.
         """
         waiting = self._list_waiting(source, now)
         idle = [each for each in members if _is_idle(each, now)] if waiting else []
         spare = []
-        if waiting and may_stall and source.batch.num_running >= source.batch.num_slots:
+        is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
+        if waiting and may_stall and is_blocked:
             spare = [each for each in members if _has_free_slot(each, now) and each not in idle]
         later_seconds = 0.0
         num_priced = 0
@@ -71,11 +75,13 @@ class Recalls:
         """Return the flights in an engine's queue, the last first. The engine says only how many there are."""
         known = self._flights.get(source, {})
         flights = [each for each in reversed(known) if each.host is source]
-        flights.sort(key=_get_arrival, reverse=True)
+        flights.sort(key=lambda each: _get_arrival(each) - each.is_mirrored * _MIRROR_SECONDS, reverse=True)
         adapters = list(source.backlog.adapters)
         num_slots = min(len(adapters), source.batch.max_adapters * source.num_ranks)
         without_slot = set(adapters[int(num_slots) :])
         flights.sort(key=lambda each: each.demand.model not in without_slot)
+        # A prefilled stream would have sent a token if it ran.
+        flights.sort(key=lambda each: not (each.demand.streams and _is_unclaimed(each, now)))
         # A decode request is sent during its prefill, and counts as waiting too.
         early = [each for each in known if each.host is not source and _is_prefilling(each, now)]
         num_left = source.batch.num_waiting - sum(each.demand.num_samples for each in early)
@@ -91,7 +97,7 @@ class Recalls:
                 waiting.append(flight)
             elif (
                 not (flight.demand.streams or flight.holds_prefill)
-                and source.batch.worked_at > _get_arrival(flight) + _MIN_SECONDS
+                and source.batch.worked_at > _get_arrival(flight) + MIN_RECALL_SECONDS
             ):
                 self._seem_started_since.setdefault(flight, now)
             num_left -= flight.num_sequences
@@ -102,8 +108,7 @@ class Recalls:
     ) -> Record | None:
         """Return the instance that would serve a request clearly sooner. ``later_seconds`` of prefill are queued behind it."""
         # An instance keeps a prompt's KV until the receiver has room, and may have none left for anything else meanwhile.
-        is_unclaimed = flight.is_prefilled and now > _get_arrival(flight) + _MIN_SECONDS
-        if is_unclaimed and _is_usable(flight.prefill, now) and not flight.prefill.batch.num_running:
+        if _is_unclaimed(flight, now) and _is_usable(flight.prefill, now) and not flight.prefill.batch.num_running:
             return flight.prefill
         if now < _get_arrival(flight) + _MAX_SLOT_WAIT_SECONDS:
             spare = ()
@@ -119,7 +124,7 @@ class Recalls:
                 slower_tpot = max(0.0, forecast.assess(target).step / flight.tokens_per_event - tpot)
                 seconds[target] = _predict_going(target, forecast) + slower_tpot * forecast.response.num_tokens
         best = min(seconds, key=seconds.__getitem__, default=None)
-        return best if best and seconds[best] + _MIN_SECONDS < staying else None
+        return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
 
 
 def _get_arrival(flight: Flight) -> float:
@@ -129,9 +134,13 @@ def _get_arrival(flight: Flight) -> float:
     return flight.times[Progress.DISPATCHED]
 
 
+def _is_unclaimed(flight: Flight, now: float) -> bool:
+    return flight.is_prefilled and now > _get_arrival(flight) + MIN_RECALL_SECONDS
+
+
 def _is_prefilling(flight: Flight, now: float) -> bool:
     plan = flight.prediction.plan
-    return not flight.is_prefilled and plan.queue <= now - _get_arrival(flight) <= plan.seconds + _MIN_SECONDS
+    return not flight.is_prefilled and plan.queue <= now - _get_arrival(flight) <= plan.seconds + MIN_RECALL_SECONDS
 
 
 def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -> float:
@@ -140,7 +149,8 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     waited = forecast.now - _get_arrival(flight)
     if flight.is_prefilled:
         waits_for_prompts = here.queue and not here.room_wait
-        return min(here.queue, waited) if waits_for_prompts else max(here.room_wait, waited)
+        wait = min(here.queue, waited) if waits_for_prompts else max(here.room_wait, waited)
+        return wait + flight.host.batch.predict_delay(forecast.now)
     compute = forecast.plan_prefill(flight.host).compute
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
     overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))

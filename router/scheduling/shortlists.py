@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.cost import BUSY_WEIGHT, STALL_WEIGHT, PrefillLoad, measure_exposure
+from kvferry.router.scheduling.cost import STALL_WEIGHT, PrefillLoad, measure_exposure, weigh_later_prompts
 from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.occupancy import count_adapters, has_adapter
 
@@ -25,7 +25,8 @@ class Shortlists:
         self._mean_tokens = forecast.profile.prompt_tokens.value
         self._seconds = forecast.predict_cold_seconds() * (1 - max(forecast.demand.hit_ratios.values(), default=0.0))
         self._busy = {each: each.backlog.get_utilization(forecast.now) for each in _sample(prefills, offset)}
-        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy))
+        num_idle = sum(not (each.load or each.backlog.num_foreign) for each in self._busy)
+        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle)
         health = forecast.network.health
         by_queue = sorted(self._busy, key=self._weigh_queue)
         by_batch = sorted(_sample(decodes, offset), key=self._weigh_batch)
@@ -78,7 +79,7 @@ class Shortlists:
 
     def _weigh_queue(self, record: Record) -> float:
         backlog = record.backlog
-        weight = BUSY_WEIGHT * self._busy.get(record, 0.0) + STALL_WEIGHT * backlog.responses.stall_price
+        weight = weigh_later_prompts(record, self._busy.get(record, 0.0)) + STALL_WEIGHT * backlog.responses.stall_price
         queue = backlog.busy_until - self._forecast.now
         return weight * self._seconds + (queue if queue > 0 else 1e-3 * record.load)
 

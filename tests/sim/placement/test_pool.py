@@ -32,8 +32,16 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
 
 @pytest.mark.parametrize(
     "seed",
-    [300261, 300021, 300072, 300124, 500048],
-    ids=["unknown_batch_size", "moves_on_a_slow_network", "cold_instance", "slow_instance", "moves_to_a_cold_instance"],
+    [300261, 300021, 300072, 300124, 500048, 600070, 610134],
+    ids=[
+        "unknown_batch_size",
+        "moves_on_a_slow_network",
+        "cold_instance",
+        "slow_instance",
+        "moves_to_a_cold_instance",
+        "routers_reach_a_cold_instance_together",
+        "handoff_to_a_cold_instance",
+    ],
 )
 def test_no_instance_idles_beside_a_queue_that_was_not_foreseen(seed):
     scenario = draw_scenario(seed)
@@ -51,5 +59,24 @@ def test_instance_that_was_slow_gets_its_share_again():
     assert compare(replace(scenario, cluster=cluster, phases=phases), max_runs=1).throughput >= 0.98
 
 
-def test_handoffs_that_are_overdue_keep_more_off_a_full_link():
-    assert compare(draw_scenario(300358), max_runs=1).goodput >= LOSS
+@pytest.mark.parametrize(
+    "seed",
+    [300358, 610179, 300221],
+    ids=["overdue_handoffs_on_a_full_link", "burst_on_an_unmeasured_link", "short_responses_beside_idle_instances"],
+)
+def test_pool_does_not_specialize_where_that_loses(seed):
+    assert compare(draw_scenario(seed), max_runs=1).goodput >= LOSS
+
+
+def test_last_requests_of_a_burst_do_not_queue_behind_a_batch_that_has_just_started():
+    assert compare(draw_scenario(600158), max_runs=1).throughput >= 0.9
+
+
+def test_requests_leave_a_cold_instance_for_a_busy_one():
+    assert compare(draw_scenario(600185), max_runs=1).latency >= 1.3
+
+
+@pytest.mark.slow
+def test_turn_does_not_wait_for_its_prefix_if_an_idle_instance_is_sooner():
+    scenario = draw_scenario(620028)
+    assert measure(scenario, build_simulation(scenario)).idling is None
