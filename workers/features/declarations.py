@@ -1,4 +1,4 @@
-"""The objects with which an engine adapter declares its core and its features. Pure.
+"""The objects with which an engine adapter declares its core and its features.
 
 The start-up check, the ``KVFERRY_FEATURES`` setting, the report to routers and the manual's tables are derived from them, so a
 module that declares them must be importable without the engine.
@@ -6,12 +6,15 @@ module that declares them must be importable without the engine.
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
+
+_Method = TypeVar("_Method", bound=Callable[..., object])
 
 
 class FeatureUnavailableError(Exception):
@@ -23,6 +26,62 @@ class FeatureUnavailableError(Exception):
     def __init__(self, reason: str, *, is_expected: bool = False) -> None:
         super().__init__(reason)
         self.is_expected = is_expected
+
+
+class Hooks:
+    """The base of the objects through which features receive the core's events.
+
+    A direct subclass declares the events of one place as methods. A feature derives from that class, and overrides those that
+    it needs. Defining any other public method raises TypeError, unless it is marked with :func:`not_a_hook`.
+    """
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        declaration = next(base for base in cls.__mro__ if Hooks in base.__bases__)
+        events = [name for name in vars(declaration) if not name.startswith("_")]
+        for name, member in vars(cls).items():
+            if name.startswith("_") or name in events or getattr(member, "is_not_a_hook", False):
+                continue
+            raise TypeError(
+                f"{cls.__name__}.{name} is not a hook of {declaration.__name__}, which has {', '.join(events)}. "
+                "Correct its name, or mark it with @not_a_hook."
+            )
+
+
+def not_a_hook(method: _Method) -> _Method:
+    """Mark a public method of a :class:`Hooks` class that other features call, and the core does not."""
+    vars(method)["is_not_a_hook"] = True
+    return method
+
+
+@dataclass(frozen=True, slots=True)
+class LateFunction:
+    """A function or class whose module is imported when it is called."""
+
+    module: str
+    name: str
+
+    def load(self) -> Any:
+        return getattr(importlib.import_module(self.module), self.name)
+
+    def __call__(self, *args: object) -> Any:
+        return self.load()(*args)
+
+
+class LateModule:
+    """Stands in for a module that starts features. Each public attribute is a :class:`LateFunction`.
+
+    Such a module may import names that the engine lacks, so it must wait for the start-up check. Import it under
+    ``if TYPE_CHECKING``, for mypy and editors, and bind the same name to a ``LateModule`` under ``else``.
+    """
+
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> LateFunction:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return LateFunction(self._module, name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +115,7 @@ class Part:
         place: The adapter's name for a kind of process, or for a moment of its start-up. Each place checks only its own parts,
             because importing the modules of another process is slow and can initialize CUDA.
         needs: The engine's names that the part imports, reads, probes or finds on the stack, besides those of the core.
-        start: Installs the part. It gets the place's context, and returns an object with hooks, or None. A string of the form
-            ``module:function`` is imported only if the part starts.
+        start: Installs the part. It gets the place's context, and returns the feature's hooks, if it has any.
         guard: Runs instead of ``start`` if the feature is off, with the context and the reason. It raises ConfigError if the
             engine could then give wrong results. It may return hooks that stand in for the feature's, and patches nothing.
     """
@@ -65,8 +123,8 @@ class Part:
     place: str
     needs: tuple[Need, ...] = ()
     patches: tuple[Patch, ...] = ()
-    start: Callable[[Any], object] | str | None = None
-    guard: Callable[[Any, str], object] | str | None = None
+    start: Callable[[Any], Hooks | None] | None = None
+    guard: Callable[[Any, str], Hooks | None] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
-import pkgutil
 from collections.abc import Callable
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
-from typing import Any
+from types import MethodType
+from typing import Concatenate, ParamSpec, TypeVar
 
 from kvferry.common.protocol.features import FeatureOff, OptionalFeature
 from kvferry.workers.engine_check import Need, check_engine, find_missing
 from kvferry.workers.features import report_off
-from kvferry.workers.features.declarations import EngineAdapter, Feature, FeatureUnavailableError, Part, list_needs
+from kvferry.workers.features.declarations import EngineAdapter, Feature, FeatureUnavailableError, Hooks, Part, list_needs
 from kvferry.workers.features.selection import VARIABLE, select_features
+
+_Hooks = TypeVar("_Hooks", bound=Hooks)
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
 
 
 class FeatureSet:
@@ -31,8 +35,8 @@ class FeatureSet:
         self._chosen = select_features(adapter, os.environ.get(VARIABLE, "") if setting is None else setting)
         self.left_out = _list_left_out(adapter, self._chosen)
         self._off: dict[OptionalFeature, FeatureOff] = {}
-        self._started: dict[OptionalFeature, Any] = {}
-        self._hooks: list[object] = []
+        self._started: set[OptionalFeature] = set()
+        self._hooks: list[Hooks] = []
 
     def start(self, place: str, context: object) -> None:
         """Check and start the parts for ``place``, first the core's and then each feature's.
@@ -72,33 +76,45 @@ class FeatureSet:
         """Return whether a feature has started in this process."""
         return name in self._started and name not in self._off
 
-    def get_hooks(self, name: OptionalFeature) -> Any:
-        """Return what a feature's latest ``start`` has returned, for a feature that builds on it, or None if it is off."""
-        return self._started[name] if self.is_on(name) else None
+    def get_hooks(self, kind: type[_Hooks]) -> _Hooks:
+        """Return the hooks of a feature that is on, by their class, for a feature that builds on it."""
+        (hooks,) = (each for each in self._hooks if isinstance(each, kind))
+        return hooks
 
-    def list_handlers(self, event: str) -> tuple[Callable[..., Any], ...]:
-        """Return the method called ``event`` of each started part that has one, in order. A hot path keeps the result."""
-        return tuple(getattr(hooks, event) for hooks in self._hooks if hasattr(hooks, event))
+    def list_handlers(
+        self, hook: Callable[Concatenate[_Hooks, _Arguments], _Result]
+    ) -> tuple[Callable[_Arguments, _Result], ...]:
+        """Return the started parts' overrides of ``hook``, such as ``WorkerHooks.end_step``, in order. A hot path keeps them.
+
+        Raises TypeError if a part has returned the hooks of another place.
+        """
+        handlers = []
+        for hooks in self._hooks:
+            if not any(hook in vars(base).values() for base in type(hooks).__mro__):
+                raise TypeError(f"{type(hooks).__name__} must derive from the class that declares {hook.__qualname__}")
+            handler = getattr(hooks, hook.__name__)
+            if handler != MethodType(hook, hooks):
+                handlers.append(handler)
+        return tuple(handlers)
 
     def _start_feature(self, feature: Feature, part: Part, context: object) -> None:
         off = self.find_obstacle(feature.name, part.place)
         if off is None:
             try:
-                self._started[feature.name] = self._start_part(part, context)
+                self._start_part(part, context)
             except FeatureUnavailableError as error:
                 off = FeatureOff(feature.name, str(error), error.is_expected)
             else:
+                self._started.add(feature.name)
                 return
         self._off[feature.name] = off
         report_off(feature.name, off.reason, is_expected=off.expected)
-        if part.guard is not None and (hooks := _resolve(part.guard)(context, off.reason)) is not None:
+        if part.guard is not None and (hooks := part.guard(context, off.reason)) is not None:
             self._hooks.append(hooks)
 
-    def _start_part(self, part: Part, context: object) -> object:
-        hooks = None if part.start is None else _resolve(part.start)(context)
-        if hooks is not None:
+    def _start_part(self, part: Part, context: object) -> None:
+        if part.start is not None and (hooks := part.start(context)) is not None:
             self._hooks.append(hooks)
-        return hooks
 
 
 def check_core(adapter: EngineAdapter, place: str, *, checks_version: bool = False) -> None:
@@ -131,8 +147,3 @@ def _list_left_out(adapter: EngineAdapter, chosen: frozenset[OptionalFeature]) -
 
 def _find_missing(adapter: EngineAdapter, needs: list[Need]) -> list[Need]:
     return find_missing(needs, find_version(adapter.package) or "")
-
-
-def _resolve(function: Callable[..., object] | str) -> Callable[..., object]:
-    resolved: Callable[..., object] = pkgutil.resolve_name(function) if isinstance(function, str) else function
-    return resolved

@@ -20,7 +20,7 @@ from kvferry.workers.features.journal import open_journal
 from kvferry.workers.features.loops import report_failing_loops
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.features.places import BackendHooks, Place
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
 
@@ -80,7 +80,7 @@ def _configure(server_args: Any) -> None:
         _prepare_ray_actors(server_args)
     if is_backend:
         _start_backend()
-        for handler in get_features().list_handlers("on_configuration"):
+        for handler in get_features().list_handlers(BackendHooks.on_configuration):
             handler(server_args)
     elif is_audited:
         _start_beside_other_backend()

@@ -17,6 +17,7 @@ from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
 from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.features.hooks import LayoutHooks
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
 from kvferry.workers.vllm.metrics.stats import Metrics, Stats, add_feature_changes
 from kvferry.workers.vllm.roles.messages import RankHandshake, StepMetadata
@@ -97,7 +98,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             return "HND"
         features = FeatureSet(ADAPTER)
         features.start(Place.CACHE_LAYOUT, vllm_config)
-        return next((choose() for choose in features.list_handlers("choose_layout")), "HND")
+        return next((choose() for choose in features.list_handlers(LayoutHooks.choose_layout)), "HND")
 
     @classmethod
     def kv_cache_access(cls, kv_transfer_config: Any) -> Any:

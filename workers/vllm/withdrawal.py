@@ -9,6 +9,7 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.compat.liveness import call_cores
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.zeroing import BlockZeroing
+from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
 from kvferry.workers.vllm.worker_side import RankReport
 from kvferry.workers.withdrawal.logits import NanCounter
 from kvferry.workers.withdrawal.middleware import WithdrawalMiddleware
@@ -33,7 +34,7 @@ def start_in_server(context: ServerContext) -> None:
     context.app = WithdrawalMiddleware(context.app, call_schedulers)
 
 
-class SchedulerHooks:
+class WithdrawingScheduler(SchedulerHooks):
     def __init__(self, context: SchedulerContext) -> None:
         self._side = context.side
         self._zeroing = BlockZeroing()
@@ -53,7 +54,7 @@ class SchedulerHooks:
         self._side.withdraw_kv(salt)
 
 
-class RankHooks:
+class RankHooks(WorkerHooks):
     """Samples the model's logits. vLLM's own count reads all of them in every step, and its V1 runner may wait for that."""
 
     def __init__(self, _: WorkerContext) -> None:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
 from kvferry import __version__
 from kvferry.cli import main
+from kvferry.cli.benches import _BENCHES
 from kvferry.cli.blocks.options import EraseConfig, FindConfig
+from kvferry.cli.sim import ACTIONS
 from kvferry.common.options import parse
 from kvferry.errors import ConfigError, InternalError, MemoryUnavailableError
 from kvferry.launch.status import exit_status
@@ -108,6 +112,22 @@ def test_closed_output_pipe_causes_no_traceback() -> None:
         os.close(writer)
         assert done.stderr == "", arguments
         assert done.returncode in ((0, 141) if arguments[0] == "daemon" else (141,))  # some versions of argparse do not care
+
+
+@pytest.mark.parametrize(
+    ("argument", "status", "output"), [("--version", 0, f"kvferry {__version__}\n"), ("fly", 2, "")], ids=["valid", "invalid"]
+)
+def test_package_runs_as_the_command(monkeypatch, capsys, argument, status, output):
+    monkeypatch.setattr("sys.argv", ["__main__.py", argument])
+    with pytest.raises(SystemExit) as ended:
+        runpy.run_module("kvferry", run_name="__main__")
+    assert (ended.value.code, capsys.readouterr().out) == (status, output)
+
+
+def test_module_of_each_benchmark_and_simulation_exists():
+    modules = [f"kvferry.bench.{name}.command" for name in _BENCHES]
+    modules += [action.module for action in ACTIONS.values()]
+    assert [module for module in modules if not find_spec(module)] == []
 
 
 def test_version_flag_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:

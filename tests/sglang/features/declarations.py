@@ -13,7 +13,17 @@ from kvferry.workers.features.declarations import list_needs
 from kvferry.workers.features.journal import find_journal
 from kvferry.workers.sglang import plugin
 from kvferry.workers.sglang.features import ADAPTER
+from kvferry.workers.sglang.features.places import Place
 from tests.support.engine_names.losses import list_unnoticed
+from tests.support.entry_points import check_entry_points
+
+CONTEXTS = {
+    Place.TOKENIZER: "ApiServer",
+    Place.HTTP_SERVER: "ApiServer",
+    Place.SCHEDULER: "Rank",
+    Place.DECODE: "Rank",
+    Place.HICACHE_PREFILL: "Rank",
+}
 
 
 def list_patched():
@@ -131,3 +141,4 @@ if __name__ == "__main__":
     check_dflash()
     check_ray_actors()
     check_unequal_ranks()
+    check_entry_points(ADAPTER, CONTEXTS)

@@ -136,6 +136,16 @@ found["siblings"] = {
     name: bool(find_handoff_sibling(Namespace(kv_connector_extra_config={"connectors": [{"kv_connector": name}]})))
     for name in KVConnectorFactory._registry
 }
+
+from tests.support.entry_points import check_entry_points
+
+contexts = {
+    Place.API_SERVER: "ServerContext",
+    Place.CACHE_LAYOUT: "VllmConfig",
+    Place.SCHEDULER: "SchedulerContext",
+    Place.WORKER: "WorkerContext",
+}
+check_entry_points(ADAPTER, contexts)
 with open(sys.argv[1], "w") as file:
     json.dump(found, file)
 """

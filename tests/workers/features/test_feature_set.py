@@ -1,14 +1,21 @@
 """Features start, or are reported as off, as their declarations say. pytest stands in for the engine."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features import journal
-from kvferry.workers.features.declarations import EngineAdapter, Feature, FeatureUnavailableError, Part, Patch
+from kvferry.workers.features.declarations import (
+    EngineAdapter,
+    Feature,
+    FeatureUnavailableError,
+    Hooks,
+    LateModule,
+    Part,
+    Patch,
+    not_a_hook,
+)
 from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.features.selection import select_features
 
@@ -18,6 +25,19 @@ AUDITS = OptionalFeature.AUDITS
 LOST = Need("pytest:lost", "to test")
 
 
+class StepHooks(Hooks):
+    def on_step(self):
+        return "default"
+
+
+class Named(StepHooks):
+    def __init__(self, name):
+        self._name = name
+
+    def on_step(self):
+        return self._name
+
+
 @pytest.fixture(autouse=True)
 def _start_a_new_engine(monkeypatch):
     monkeypatch.setattr(journal, "_journals", {})
@@ -25,7 +45,7 @@ def _start_a_new_engine(monkeypatch):
 
 
 def build_part(name, **fields):
-    return Part("scheduler", **{"start": lambda _: SimpleNamespace(on_step=lambda: name), **fields})
+    return Part("scheduler", **{"start": lambda _: Named(name), **fields})
 
 
 def build_adapter(core_needs=(), **failover):
@@ -41,7 +61,7 @@ def start(adapter, setting=None):
     """Return the names of the parts whose hooks run, and the reports."""
     features = FeatureSet(adapter, setting)
     features.start("scheduler", None)
-    return [handle() for handle in features.list_handlers("on_step")], journal.open_journal().list_off()
+    return [handle() for handle in features.list_handlers(StepHooks.on_step)], journal.open_journal().list_off()
 
 
 def decline(_):
@@ -99,9 +119,53 @@ def test_optional_names_and_those_of_later_releases_may_be_absent():
 
 
 def test_hooks_of_a_guard_stand_in_for_those_of_its_feature():
-    adapter = build_adapter(guard=lambda *_: SimpleNamespace(on_step=lambda: "stand-in"))
+    adapter = build_adapter(guard=lambda *_: Named("stand-in"))
     assert start(adapter, "-failover")[0] == ["core", "stand-in", AUDITS]
     assert FeatureSet(adapter, "-failover").left_out == {FAILOVER, MOVES}
+
+
+@pytest.mark.parametrize("base", [StepHooks, Named])
+def test_misspelt_hook_is_refused_with_the_declared_names(base):
+    with pytest.raises(TypeError, match=r"Misspelt\.on_stpe is not a hook of StepHooks, which has on_step\."):
+
+        class Misspelt(base):
+            def on_stpe(self):
+                pass
+
+
+def test_hook_that_a_feature_does_not_override_is_not_called():
+    class Helper(StepHooks):
+        @not_a_hook
+        def count(self):
+            return 7
+
+    features = FeatureSet(build_adapter(start=lambda _: Helper()), "failover")
+    features.start("scheduler", None)
+    assert [handle() for handle in features.list_handlers(StepHooks.on_step)] == ["core"]
+    assert features.get_hooks(Helper).count() == 7
+
+
+def test_hook_can_be_a_method_of_another_object():
+    hooks = StepHooks()
+    hooks.on_step = Named("delegate").on_step
+    assert start(build_adapter(start=lambda _: hooks), "failover")[0] == ["core", "delegate"]
+
+
+def test_hooks_of_another_place_are_refused():
+    class OtherHooks(Hooks):
+        def on_step(self):
+            pass
+
+    with pytest.raises(TypeError, match=r"OtherHooks must derive .* StepHooks\.on_step"):
+        start(build_adapter(start=lambda _: OtherHooks()))
+
+
+def test_module_of_a_feature_is_imported_only_if_that_starts():
+    module = LateModule("pytest.lost")
+    assert start(build_adapter(start=module.start), "core")[0] == ["core"]
+    assert start(build_adapter(start=module.start, needs=(LOST,)))[0] == ["core", AUDITS]
+    with pytest.raises(ModuleNotFoundError):
+        start(build_adapter(start=module.start))
 
 
 def test_engine_that_lacks_a_name_of_the_core_is_refused():

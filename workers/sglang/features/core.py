@@ -5,10 +5,17 @@ None can be switched off. A server refuses to start if it needs one that does no
 
 from __future__ import annotations
 
-from kvferry.workers.features.declarations import Part, Patch
+from typing import TYPE_CHECKING
+
+from kvferry.workers.features.declarations import LateModule, Part, Patch
 from kvferry.workers.sglang.features import needs
 from kvferry.workers.sglang.features.needs import DECODE_QUEUE, PREFILL_QUEUE, RADIX_CACHE, REQUEST, RETIRER, SCHEDULER, TOKENIZER
 from kvferry.workers.sglang.features.places import Place
+
+if TYPE_CHECKING:
+    from kvferry.workers.sglang.startup import scheduler
+else:
+    scheduler = LateModule("kvferry.workers.sglang.startup.scheduler")
 
 
 def declare_patches(reason: str, targets: dict[str, str], *, replacement: str) -> tuple[Patch, ...]:
@@ -97,7 +104,7 @@ CORE = (
             {PREFILL_QUEUE: "create_sender", DECODE_QUEUE: "_create_receiver_and_enqueue"},
             replacement="the request as an argument of senders and receivers",
         ),
-        start="kvferry.workers.sglang.startup.scheduler:require_equal_features",
+        start=scheduler.require_equal_features,
     ),
     Part(Place.CACHE_GROUPS, needs.STATES),
     Part(

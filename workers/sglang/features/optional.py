@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.features.declarations import Feature, Part
+from kvferry.workers.features.declarations import Feature, LateModule, Part
 from kvferry.workers.sglang.features import needs
 from kvferry.workers.sglang.features.core import QUEUE_PATCHES, declare_patches
 from kvferry.workers.sglang.features.needs import DECODE_QUEUE, RADIX_CACHE, RETIRER, SCHEDULER, TOKENIZER
 from kvferry.workers.sglang.features.places import Place
 
-_IN_PROCESS = "kvferry.workers.sglang.startup.process:"
-_IN_SERVER = "kvferry.workers.sglang.startup.server:"
-_IN_SCHEDULER = "kvferry.workers.sglang.startup.scheduler:"
+if TYPE_CHECKING:
+    from kvferry.workers.sglang.startup import process, scheduler, server
+else:
+    process = LateModule("kvferry.workers.sglang.startup.process")
+    scheduler = LateModule("kvferry.workers.sglang.startup.scheduler")
+    server = LateModule("kvferry.workers.sglang.startup.server")
 
 _MESSAGES = "messages of plugins between the API server and the schedulers"
 _LEASES = "a way to keep a request's pages allocated"
@@ -32,7 +37,7 @@ _FAILOVER = Feature(
                 },
                 replacement=_RESUMPTION,
             ),
-            start=f"{_IN_SERVER}start_failover",
+            start=server.start_failover,
         ),
         Part(
             Place.RESPONSES,
@@ -55,7 +60,7 @@ _FAILOVER = Feature(
                 },
                 replacement=_RESUMPTION,
             ),
-            start=f"{_IN_SCHEDULER}start_failover",
+            start=scheduler.start_failover,
         ),
     ),
 )
@@ -64,7 +69,7 @@ _MOVE_ADMISSION = Feature(
     OptionalFeature.MOVE_ADMISSION,
     without="A request can move to an instance that has no room for it, and then waits there.",
     requires=(OptionalFeature.FAILOVER,),
-    parts=(Part(Place.DECODE, needs.ROOM, start=f"{_IN_SCHEDULER}start_move_admission"),),
+    parts=(Part(Place.DECODE, needs.ROOM, start=scheduler.start_move_admission),),
 )
 
 _MOVES_WITH_KV = Feature(
@@ -76,7 +81,7 @@ _MOVES_WITH_KV = Feature(
         Part(
             Place.TOKENIZER,
             patches=declare_patches("to receive offers of KV", {TOKENIZER: "_result_dispatcher"}, replacement=_MESSAGES),
-            start=f"{_IN_SERVER}start_moves",
+            start=server.start_moves,
         ),
         Part(
             Place.DECODE,
@@ -93,7 +98,7 @@ _MOVES_WITH_KV = Feature(
                     replacement="a choice of receiver for each request",
                 ),
             ),
-            start=f"{_IN_SCHEDULER}start_moves",
+            start=scheduler.start_moves,
         ),
         Part(
             Place.WINDOWS,
@@ -141,7 +146,7 @@ _AUDITS = Feature(
                     replacement="a request option that skips the radix cache",
                 ),
             ),
-            start=f"{_IN_SCHEDULER}start_audits",
+            start=scheduler.start_audits,
         ),
         Part(
             Place.STORED_STATES,
@@ -156,7 +161,7 @@ _AUDITS = Feature(
                 replacement="notifications of cached and loaded states",
             ),
         ),
-        Part(Place.OTHER_BACKEND, needs.OTHER_BACKENDS, QUEUE_PATCHES, start=f"{_IN_PROCESS}start_audits"),
+        Part(Place.OTHER_BACKEND, needs.OTHER_BACKENDS, QUEUE_PATCHES, start=process.start_audits),
         Part(Place.AUDITED_SCHEDULER, needs.HANDOFFS),
     ),
 )
@@ -173,12 +178,12 @@ _CACHE_FEED = Feature(
                 {"mem_cache.kv_cache_builder:": "build_kv_cache"},
                 replacement="subscribers to KV events within the scheduler",
             ),
-            start=f"{_IN_PROCESS}start_cache_feed",
+            start=process.start_cache_feed,
         ),
         Part(
             Place.HTTP_SERVER,
             patches=declare_patches("to receive cache changes", {TOKENIZER: "_result_dispatcher"}, replacement=_MESSAGES),
-            start=f"{_IN_SERVER}start_cache_feed",
+            start=server.start_cache_feed,
         ),
         Part(
             Place.SCHEDULER,
@@ -190,7 +195,7 @@ _CACHE_FEED = Feature(
                     replacement="subscribers to KV events within the scheduler",
                 ),
             ),
-            start=f"{_IN_SCHEDULER}start_cache_feed",
+            start=scheduler.start_cache_feed,
         ),
     ),
 )
@@ -204,7 +209,7 @@ _WITHDRAWAL = Feature(
         Part(
             Place.HTTP_SERVER,
             patches=declare_patches("to receive the schedulers' state", {TOKENIZER: "_result_dispatcher"}, replacement=_MESSAGES),
-            start=f"{_IN_SERVER}start_withdrawal",
+            start=server.start_withdrawal,
         ),
         Part(
             Place.SCHEDULER,
@@ -214,7 +219,7 @@ _WITHDRAWAL = Feature(
                     "to notice NaNs", {"model_executor.model_runner:ModelRunner.": "forward"}, replacement="a count of NaN logits"
                 ),
             ),
-            start=f"{_IN_SCHEDULER}start_withdrawal",
+            start=scheduler.start_withdrawal,
         ),
     ),
 )
@@ -222,7 +227,7 @@ _WITHDRAWAL = Feature(
 _FIRST_TOKEN = Feature(
     OptionalFeature.FIRST_TOKEN,
     without="The first token waits for the second, unless `--disaggregation-decode-first-token-stream` is `admission`.",
-    parts=(Part(Place.BACKEND, needs.FIRST_TOKEN, start=f"{_IN_PROCESS}FirstToken"),),
+    parts=(Part(Place.BACKEND, needs.FIRST_TOKEN, start=process.start_first_token),),
 )
 
 _EARLY_SENDS = Feature(
@@ -237,7 +242,7 @@ _EARLY_SENDS = Feature(
                 {SCHEDULER: "maybe_send_cached_prefix"},
                 replacement="senders that get the events of HiCache's loads",
             ),
-            start=f"{_IN_SCHEDULER}start_early_sends",
+            start=scheduler.start_early_sends,
         ),
     ),
 )
@@ -254,7 +259,7 @@ _IDLE_WAITS = Feature(
                 {SCHEDULER: "on_idle"},
                 replacement="a file descriptor with which a backend wakes the scheduler",
             ),
-            start=f"{_IN_SCHEDULER}start_idle_waits",
+            start=scheduler.start_idle_waits,
         ),
     ),
 )
@@ -271,7 +276,7 @@ _TOKEN_CHECK = Feature(
                 {TOKENIZER: "_create_tokenized_object"},
                 replacement="a check in SGLang",
             ),
-            start=f"{_IN_SERVER}start_token_check",
+            start=server.start_token_check,
         ),
     ),
 )
@@ -287,7 +292,7 @@ _FAST_DISCONNECTS = Feature(
                 {"managers.tokenizer_manager:": "_REQUEST_STATE_WAIT_TIMEOUT"},
                 replacement="an abort at the moment of the disconnect",
             ),
-            start=f"{_IN_PROCESS}start_fast_disconnects",
+            start=process.start_fast_disconnects,
         ),
     ),
 )
@@ -304,7 +309,7 @@ _WEIGHT_STATUS = Feature(
                 {"entrypoints.server_utils:": "build_model_info_fields"},
                 replacement="a weight version that changes with every update",
             ),
-            start=f"{_IN_PROCESS}start_weight_status",
+            start=process.start_weight_status,
         ),
     ),
 )
@@ -321,7 +326,7 @@ _TEXT_FAILOVER = Feature(
                 {"entrypoints.openai.serving_chat:OpenAIServingChat.": "_generate_chat_stream"},
                 replacement="an option to stream a chat's token IDs",
             ),
-            start=f"{_IN_SERVER}start_text_failover",
+            start=server.start_text_failover,
         ),
     ),
 )
@@ -338,7 +343,7 @@ _HANDOFF_ERRORS = Feature(
                 {"entrypoints.anthropic.serving:": "_scrub_error_message"},
                 replacement="error codes for hand-offs and timeouts",
             ),
-            start=f"{_IN_SERVER}start_handoff_errors",
+            start=server.start_handoff_errors,
         ),
     ),
 )
@@ -355,7 +360,7 @@ _RENDERING = Feature(
                 {TOKENIZER: "generate_request"},
                 replacement="a route that tokenizes a request of any API",
             ),
-            start=f"{_IN_SERVER}start_rendering",
+            start=server.start_rendering,
         ),
     ),
 )
@@ -371,7 +376,7 @@ _TOKENIZE_TIME = Feature(
                 {TOKENIZER: "_send_one_request"},
                 replacement="a response header with that time",
             ),
-            start=f"{_IN_SERVER}start_tokenize_time",
+            start=server.start_tokenize_time,
         ),
     ),
 )
@@ -387,7 +392,7 @@ _HIT_COUNTS = Feature(
                 {TOKENIZER: "generate_request"},
                 replacement="a response header with that count",
             ),
-            start=f"{_IN_SERVER}start_hit_counts",
+            start=server.start_hit_counts,
         ),
     ),
 )
@@ -395,13 +400,13 @@ _HIT_COUNTS = Feature(
 _ADAPTER_RECEIPTS = Feature(
     OptionalFeature.ADAPTER_RECEIPTS,
     without="A router that restarts without a shared directory cannot learn here which adapters routers have loaded.",
-    parts=(Part(Place.HTTP_SERVER, start=f"{_IN_SERVER}start_adapter_receipts"),),
+    parts=(Part(Place.HTTP_SERVER, start=server.start_adapter_receipts),),
 )
 
 _LIVENESS = Feature(
     OptionalFeature.LIVENESS,
     without="Only SGLang's own checks detect a hung scheduler.",
-    parts=(Part(Place.HTTP_SERVER, needs.LIVENESS, start=f"{_IN_SERVER}start_liveness"),),
+    parts=(Part(Place.HTTP_SERVER, needs.LIVENESS, start=server.start_liveness),),
 )
 
 FEATURES = (

@@ -1,6 +1,9 @@
-"""The places in which parts of the adapter are checked and started."""
+"""The places in which parts of the adapter are checked and started, and the events that they can receive."""
 
 from enum import StrEnum
+from typing import Any
+
+from kvferry.workers.features.declarations import Hooks
 
 
 class Place(StrEnum):
@@ -38,3 +41,10 @@ class Place(StrEnum):
     STORE = "store"
     HYBRID_STORE = "store of a hybrid model"
     WEIGHT_FETCH = "loading published weights"
+
+
+class BackendHooks(Hooks):
+    """The events of each process whose transfer backend is kvferry."""
+
+    def on_configuration(self, server_args: Any, /) -> None:
+        """Run with the ``ServerArgs`` of each engine that this process creates, possibly several times."""

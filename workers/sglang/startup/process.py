@@ -9,7 +9,7 @@ from kvferry.workers.features import report_off
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.features import check_part
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.features.places import BackendHooks, Place
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 
 # The interval at which SGLang checks for disconnected clients. An abandoned request occupies KV memory until the next check, so
@@ -17,11 +17,15 @@ from kvferry.workers.sglang.identity.weight_status import WeightStatus
 _DISCONNECT_SECONDS = 0.5
 
 
-class FirstToken:
+class FirstToken(BackendHooks):
     """Changes a default of each engine that this process creates."""
 
-    def __init__(self, _: None) -> None:
-        self.on_configuration = hooks.stream_first_token_at_once
+    def on_configuration(self, server_args: Any) -> None:
+        hooks.stream_first_token_at_once(server_args)
+
+
+def start_first_token(_: None) -> FirstToken:
+    return FirstToken()
 
 
 def start_cache_feed(_: None) -> None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import operator
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
-from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.hit_counts import HitCount
 from kvferry.common.protocol.trails import Feature
 from kvferry.workers.adapter_receipts import ReceiptMiddleware
@@ -17,22 +16,21 @@ from kvferry.workers.sglang.api_server import ApiServer
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
-from kvferry.workers.sglang.features import get_features
 from kvferry.workers.sglang.request.token_ids import check_token_ids
 
 
-def start_failover(server: ApiServer) -> object:
+def start_failover(server: ApiServer) -> None:
     from kvferry.workers.sglang.resume.server import install
 
     install(server.manager)
-    return server.adapter
 
 
 def start_moves(server: ApiServer) -> None:
     from kvferry.workers.sglang.resume.offers import Offers
+    from kvferry.workers.sglang.resume.server import ServerAdapter
 
     offers = Offers(server.manager)
-    adapter = get_features().get_hooks(OptionalFeature.FAILOVER)
+    adapter = cast("ServerAdapter", server.adapter)  # This feature requires failover, which has installed it.
     adapter.enable_offers(offers.request, offers.withdraw)
 
 

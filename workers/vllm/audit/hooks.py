@@ -7,13 +7,14 @@ from kvferry.workers.vllm.audit.rank import RankSketcher
 from kvferry.workers.vllm.audit.scheduler import AuditScheduler
 from kvferry.workers.vllm.compat.caches import read_cache_groups
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Step
+from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
 from kvferry.workers.vllm.roles.messages import StepMetadata
 from kvferry.workers.vllm.roles.scheduler import SchedulerContext
 from kvferry.workers.vllm.roles.worker import WorkerContext
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide
 
 
-class SchedulerHooks:
+class AuditingScheduler(SchedulerHooks):
     def __init__(self, context: SchedulerContext) -> None:
         setup = context.setup
         children = setup.parent_config.kv_connector_extra_config["connectors"] if setup.handoff_sibling else ()
@@ -26,10 +27,11 @@ class SchedulerHooks:
             sibling_hands_off=len(children) == 2,
             replay_tokens=max(group.replay_tokens for group in read_cache_groups(setup.kv_cache_config)),
         )
-        self.add_request = self._audits.add_request
-        self.note_lookup = self._audits.note_lookup
-        self.note_load = self._audits.note_load
-        self.finish_request = self._audits.finish_request
+        # Forwarding methods would add a call to each step in which a request waits.
+        self.add_request = self._audits.add_request  # type: ignore[method-assign]
+        self.note_lookup = self._audits.note_lookup  # type: ignore[method-assign]
+        self.note_load = self._audits.note_load  # type: ignore[method-assign]
+        self.finish_request = self._audits.finish_request  # type: ignore[method-assign]
 
     def is_busy(self) -> bool:
         return self._audits.is_busy
@@ -41,7 +43,7 @@ class SchedulerHooks:
         self._audits.apply(report.sketches)
 
 
-class RankHooks:
+class RankHooks(WorkerHooks):
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
         self._sketcher: RankSketcher
@@ -68,7 +70,7 @@ class RankHooks:
         return None
 
 
-class DecliningRank:
+class DecliningRank(WorkerHooks):
     """Fails each task in a rank on which audits are off. The scheduler would otherwise hold the task's blocks forever."""
 
     def __init__(self, context: WorkerContext, reason: str) -> None:

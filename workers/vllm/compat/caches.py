@@ -205,16 +205,6 @@ def choose_cache_layout(engine: VllmConfig) -> str:
     return "BLHNC" if is_suitable else "HND"
 
 
-class LayoutHooks:
-    """Requests a block-major KV cache where that is safe."""
-
-    def __init__(self, engine: VllmConfig) -> None:
-        self._engine = engine
-
-    def choose_layout(self) -> str:
-        return choose_cache_layout(self._engine)
-
-
 def is_layout_forced() -> bool:
     """Return whether the operator has chosen the KV cache layout with ``VLLM_KV_CACHE_LAYOUT``."""
     return "VLLM_KV_CACHE_LAYOUT" in os.environ

@@ -2,6 +2,7 @@
 
 ``core`` lists the names without which the engine refuses to start. The features are in ``weights``, ``failover``, ``handoffs``,
 ``caches`` and ``server``, and each points to the code that starts it. ``names`` has the places and the prefixes that they share.
+``hooks`` declares the events that a feature can receive.
 """
 
 from kvferry.workers.features.declarations import EngineAdapter

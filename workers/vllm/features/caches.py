@@ -1,11 +1,28 @@
 """The features that arrange, report and audit the KV cache."""
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
 from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS
+
+if TYPE_CHECKING:
+    from kvferry.workers.vllm import withdrawal
+    from kvferry.workers.vllm.audit import hooks as audit_hooks
+    from kvferry.workers.vllm.cache import hooks as cache_hooks
+    from kvferry.workers.vllm.compat import cache_feed
+    from kvferry.workers.vllm.handoff import hooks as handoff_hooks
+    from kvferry.workers.vllm.server import hooks as server_hooks
+else:
+    audit_hooks = LateModule("kvferry.workers.vllm.audit.hooks")
+    cache_hooks = LateModule("kvferry.workers.vllm.cache.hooks")
+    cache_feed = LateModule("kvferry.workers.vllm.compat.cache_feed")
+    handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
+    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    withdrawal = LateModule("kvferry.workers.vllm.withdrawal")
 
 _FOLLOW = "to follow the prefix cache"
 _EVENT_HOOK = "a connector hook for KV events"
@@ -30,7 +47,7 @@ BLOCK_MAJOR_CACHE = Feature(
             },
         ),
     ),
-    parts=(Part(Place.CACHE_LAYOUT, start=f"{OURS}compat.caches:LayoutHooks"),),
+    parts=(Part(Place.CACHE_LAYOUT, start=cache_hooks.BlockMajorLayout),),
 )
 
 PAGE_TABLE_BUDGET = Feature(
@@ -40,7 +57,7 @@ PAGE_TABLE_BUDGET = Feature(
         Part(
             Place.WORKER,
             (Need(f"{names.WORKER_BASE}model_runner", "to find the worker"),),
-            start=f"{OURS}handoff.hooks:set_page_table_budget",
+            start=handoff_hooks.set_page_table_budget,
         ),
         Part(
             Place.GPU_WORKER,
@@ -78,9 +95,9 @@ CACHE_FEED = Feature(
                     for name in ("kvferry_request_cache_update", "kvferry_read_cache")
                 ),
             ),
-            start=f"{OURS}compat.cache_feed:start_feed",
+            start=cache_feed.start_feed,
         ),
-        Part(Place.API_SERVER, CORE_CALLS, start=f"{OURS}server.hooks:start_cache_feed"),
+        Part(Place.API_SERVER, CORE_CALLS, start=server_hooks.start_cache_feed),
     ),
 )
 
@@ -109,7 +126,7 @@ AUDITS = Feature(
             patches=(
                 Patch(f"{names.POOL}reset_prefix_cache", "to release the blocks of audits", "a hook before every cache reset"),
             ),
-            start=f"{OURS}audit.hooks:SchedulerHooks",
+            start=audit_hooks.AuditingScheduler,
         ),
         Part(
             Place.WORKER,
@@ -122,8 +139,8 @@ AUDITS = Feature(
                 },
                 is_optional=True,
             ),
-            start=f"{OURS}audit.hooks:RankHooks",
-            guard=f"{OURS}audit.hooks:DecliningRank",
+            start=audit_hooks.RankHooks,
+            guard=audit_hooks.DecliningRank,
         ),
     ),
 )
@@ -165,7 +182,7 @@ WITHDRAWAL = Feature(
                     is_optional=True,
                 ),
             ),
-            start=f"{OURS}withdrawal:SchedulerHooks",
+            start=withdrawal.WithdrawingScheduler,
         ),
         Part(
             Place.WORKER,
@@ -177,8 +194,8 @@ WITHDRAWAL = Feature(
                 Patch(f"{_MODEL}compute_logits", "to notice NaNs", _NAN_COUNT),
                 Patch(f"{_MODEL}compute_logits_local", "to notice NaNs", _NAN_COUNT, is_optional=True),
             ),
-            start=f"{OURS}withdrawal:RankHooks",
+            start=withdrawal.RankHooks,
         ),
-        Part(Place.API_SERVER, CORE_CALLS, start=f"{OURS}withdrawal:start_in_server"),
+        Part(Place.API_SERVER, CORE_CALLS, start=withdrawal.start_in_server),
     ),
 )

@@ -1,11 +1,22 @@
 """The features that let a request continue on another instance."""
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
 from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS, declare_flags
+
+if TYPE_CHECKING:
+    from kvferry.workers.vllm.compat import shutdown
+    from kvferry.workers.vllm.resume import core as resume_core
+    from kvferry.workers.vllm.server import hooks as server_hooks
+else:
+    shutdown = LateModule("kvferry.workers.vllm.compat.shutdown")
+    resume_core = LateModule("kvferry.workers.vllm.resume.core")
+    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
 
 _OUTPUT_HOOK = "requests that start with earlier output"
 _DRAIN_HOOK = "a hook that runs before vLLM stops"
@@ -111,7 +122,7 @@ FAILOVER = Feature(
                     "a connector hook on a step's outputs",
                 ),
             ),
-            start=f"{OURS}resume.core:start",
+            start=resume_core.start,
         ),
         Part(
             Place.API_SERVER,
@@ -127,7 +138,7 @@ FAILOVER = Feature(
                     "a connector's data in each output",
                 ),
             ),
-            start=f"{OURS}server.hooks:start_failover",
+            start=server_hooks.start_failover,
         ),
     ),
 )
@@ -159,7 +170,7 @@ MOVES_WITH_KV = Feature(
         ),
         Need(f"{names.SCHEDULER}skipped_waiting", "to run in earlier releases", is_optional=True),
     ),
-    parts=(Part(Place.SCHEDULER, start=f"{OURS}resume.core:start_handoffs"),),
+    parts=(Part(Place.SCHEDULER, start=resume_core.start_handoffs),),
 )
 
 MOVE_ADMISSION = Feature(
@@ -177,7 +188,7 @@ MOVE_ADMISSION = Feature(
             },
         ),
     ),
-    parts=(Part(Place.SCHEDULER, start=f"{OURS}resume.core:start_admission"),),
+    parts=(Part(Place.SCHEDULER, start=resume_core.start_admission),),
 )
 
 _STOPPING = CORE_CALLS + declare_needs(
@@ -203,13 +214,13 @@ MOVES_AT_SHUTDOWN = Feature(
                 Patch("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", _DELAY, _DRAIN_HOOK),
                 Patch("vllm.distributed.eplb.policy_process:EplbPolicyProcess.__init__", _DELAY, _DRAIN_HOOK, since="0.35"),
             ),
-            start=f"{OURS}compat.shutdown:guard_launchers",
+            start=shutdown.guard_launchers,
         ),
         Part(
             Place.API_SERVER,
             needs=_STOPPING,
             patches=(Patch(f"{names.ASYNC_LLM}shutdown", "to let the engine's processes stop", _DRAIN_HOOK),),
-            start=f"{OURS}server.hooks:DelayedShutdown",
+            start=server_hooks.DelayedShutdown,
         ),
         Part(
             Place.SCHEDULER,
@@ -220,12 +231,12 @@ MOVES_AT_SHUTDOWN = Feature(
                 Patch(f"{names.CORE_PROCESS}run_busy_loop", _DELAY, _DRAIN_HOOK),
                 Patch(f"{names.CORE_PROCESS}kvferry_has_handoffs", "to wait for hand-offs", _DRAIN_HOOK, is_optional=True),
             ),
-            start=f"{OURS}compat.shutdown:guard_engine_core",
+            start=shutdown.guard_engine_core,
         ),
         Part(
             Place.WORKER,
             needs=(Need("vllm.v1.executor.multiproc_executor:WorkerProc", _DELAY),),
-            start=f"{OURS}compat.shutdown:guard_worker",
+            start=shutdown.guard_worker,
         ),
     ),
 )

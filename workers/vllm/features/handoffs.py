@@ -1,13 +1,23 @@
 """The features that make hand-offs and loads faster or cheaper."""
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
 from kvferry.workers.vllm.features import names
 from kvferry.workers.vllm.features.failover import ADDING_OUTPUT, SAMPLER_SETTINGS
-from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.names import Place
 
-_HOOKS = f"{OURS}handoff.hooks:"
+if TYPE_CHECKING:
+    from kvferry.workers.vllm.first_token import rank as first_token_rank
+    from kvferry.workers.vllm.first_token import scheduler as first_token_scheduler
+    from kvferry.workers.vllm.handoff import hooks as handoff_hooks
+else:
+    first_token_rank = LateModule("kvferry.workers.vllm.first_token.rank")
+    first_token_scheduler = LateModule("kvferry.workers.vllm.first_token.scheduler")
+    handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
+
 _HANDOFF_HOOK = "a hand-off that includes the sampled token"
 _WAKE_HOOK = "a way for a connector to wake an idle engine"
 _BLOCK = "to block instead of spinning"
@@ -27,8 +37,8 @@ LOAD_RESERVE = Feature(
                     "a connector hook that reserves blocks",
                 ),
             ),
-            start=f"{_HOOKS}start_reserve",
-            guard=f"{_HOOKS}guard_reserve",
+            start=handoff_hooks.start_reserve,
+            guard=handoff_hooks.guard_reserve,
         ),
     ),
 )
@@ -43,7 +53,7 @@ LOAD_OVERLAP = Feature(
             names.STEP: "new_block_ids_to_zero",
         },
     ),
-    parts=(Part(Place.SCHEDULER, start=f"{_HOOKS}start_overlap"),),
+    parts=(Part(Place.SCHEDULER, start=handoff_hooks.start_overlap),),
 )
 
 _EMITTING = declare_needs(
@@ -72,8 +82,8 @@ FIRST_TOKEN = Feature(
             patches=(
                 Patch(f"{names.SCHEDULER}update_from_output", "to emit the token as soon as the KV has arrived", _HANDOFF_HOOK),
             ),
-            start=f"{OURS}first_token.scheduler:start",
-            guard=f"{OURS}first_token.scheduler:count_unused",
+            start=first_token_scheduler.start,
+            guard=first_token_scheduler.count_unused,
         ),
         Part(
             Place.WORKER,
@@ -91,7 +101,7 @@ FIRST_TOKEN = Feature(
                 ),
                 Patch("vllm.v1.outputs:AsyncModelRunnerOutput.get_output", "to send the token", _HANDOFF_HOOK),
             ),
-            start=f"{OURS}first_token.rank:start",
+            start=first_token_rank.start,
         ),
         Part(
             Place.V1_RUNNER,
@@ -139,8 +149,8 @@ IDLE_WAITS = Feature(
                 *_QUEUE_PATCHES,
                 Patch(f"{names.CORE_PROCESS}_process_input_queue", "to pause between empty steps on CPUs", _WAKE_HOOK),
             ),
-            start=f"{_HOOKS}IdleScheduler",
+            start=handoff_hooks.IdleScheduler,
         ),
-        Part(Place.WORKER, patches=_QUEUE_PATCHES, start=f"{_HOOKS}IdleRank"),
+        Part(Place.WORKER, patches=_QUEUE_PATCHES, start=handoff_hooks.IdleRank),
     ),
 )

@@ -22,8 +22,6 @@ class Place(StrEnum):
     MAMBA = "Mamba layers"
 
 
-OURS = "kvferry.workers.vllm."
-
 ASYNC_LLM = "vllm.v1.engine.async_llm:AsyncLLM."
 CACHES = "vllm.v1.kv_cache_interface:"
 CACHE_CONFIG = "vllm.config:CacheConfig."

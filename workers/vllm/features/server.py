@@ -1,12 +1,20 @@
 """The features that the API server offers."""
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
 from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.names import Place
 
-_HOOKS = f"{OURS}server.hooks:"
+if TYPE_CHECKING:
+    from kvferry.workers.vllm.metrics import reporting
+    from kvferry.workers.vllm.server import hooks as server_hooks
+else:
+    reporting = LateModule("kvferry.workers.vllm.metrics.reporting")
+    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+
 _REQUIRES = (OptionalFeature.API_SERVER,)
 _GENERATE = f"{names.ASYNC_LLM}generate(prompt, sampling_params)"
 _REQUEST_HOOK = "a hook on each tokenized request"
@@ -70,7 +78,7 @@ CLEAN_EXIT = Feature(
             patches=(
                 Patch(f"{names.CORE_CLIENT}_call_utility_async", "to fail calls to an engine that has exited", "a fix in vLLM"),
             ),
-            start=f"{_HOOKS}start_clean_exit",
+            start=server_hooks.start_clean_exit,
         ),
     ),
 )
@@ -90,7 +98,7 @@ HIT_COUNTS = Feature(
                 },
             ),
             patches=(Patch(_GENERATE, "to read a prompt's cached tokens", "a response header with that count"),),
-            start=f"{_HOOKS}start_hit_counts",
+            start=server_hooks.start_hit_counts,
         ),
     ),
 )
@@ -103,7 +111,7 @@ TOKENIZE_TIME = Feature(
         Part(
             Place.API_SERVER,
             patches=(Patch(_GENERATE, "to time the tokenizer", _REQUEST_HOOK),),
-            start=f"{_HOOKS}start_tokenize_time",
+            start=server_hooks.start_tokenize_time,
         ),
     ),
 )
@@ -115,7 +123,7 @@ LIVENESS = Feature(
     needs=declare_needs(
         "to notice a hung engine", {"vllm.envs:": "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", names.CORE: "is_scheduler_paused"}
     ),
-    parts=(Part(Place.API_SERVER, CORE_CALLS, start=f"{_HOOKS}start_liveness"),),
+    parts=(Part(Place.API_SERVER, CORE_CALLS, start=server_hooks.start_liveness),),
 )
 
 ADAPTER_RECEIPTS = Feature(
@@ -123,7 +131,7 @@ ADAPTER_RECEIPTS = Feature(
     without="A router that restarts without a shared directory cannot learn from this instance which adapters routers have "
     "loaded.",
     requires=_REQUIRES,
-    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_adapter_receipts"),),
+    parts=(Part(Place.API_SERVER, start=server_hooks.start_adapter_receipts),),
 )
 
 BATCH_SIZE = Feature(
@@ -141,7 +149,7 @@ BATCH_SIZE = Feature(
             "vllm.v1.engine.detokenizer:": "IncrementalDetokenizer.num_output_tokens",
         },
     ),
-    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_batch_size"),),
+    parts=(Part(Place.API_SERVER, start=server_hooks.start_batch_size),),
 )
 
 STEP_TIMES = Feature(
@@ -181,9 +189,9 @@ STEP_TIMES = Feature(
                     is_optional=True,
                 ),
             ),
-            start=f"{OURS}metrics.reporting:start_in_scheduler",
+            start=reporting.start_in_scheduler,
         ),
-        Part(Place.API_SERVER, CORE_CALLS, start=f"{OURS}metrics.reporting:start_in_server"),
+        Part(Place.API_SERVER, CORE_CALLS, start=reporting.start_in_server),
     ),
 )
 
@@ -199,7 +207,7 @@ BARE_PREFILLS = Feature(
         Part(
             Place.API_SERVER,
             patches=(Patch(_GENERATE, "to skip a prefill's output", _REQUEST_HOOK),),
-            start=f"{_HOOKS}start_bare_prefills",
+            start=server_hooks.start_bare_prefills,
         ),
     ),
 )
@@ -224,5 +232,5 @@ RENDERING = Feature(
             is_optional=True,
         ),
     ),
-    parts=(Part(Place.API_SERVER, start=f"{_HOOKS}start_rendering"),),
+    parts=(Part(Place.API_SERVER, start=server_hooks.start_rendering),),
 )

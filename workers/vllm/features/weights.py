@@ -1,16 +1,25 @@
 """The features that follow changes of the weights and adapters."""
 
+from typing import TYPE_CHECKING
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Feature, Part, Patch, declare_needs
+from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
 from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import OURS, Place
+from kvferry.workers.vllm.features.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS
+
+if TYPE_CHECKING:
+    from kvferry.workers.vllm.identity import fixed, updates
+    from kvferry.workers.vllm.server import hooks as server_hooks
+else:
+    fixed = LateModule("kvferry.workers.vllm.identity.fixed")
+    updates = LateModule("kvferry.workers.vllm.identity.updates")
+    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
 
 _UPDATE_HOOK = "connector hooks before and after a change of weights"
 _NAMING_HOOK = "a digest of the loaded weights and adapters"
 _RPC_HOOK = "RPCs that a connector can register"
-_GUARD = f"{OURS}identity.fixed:guard_engine"
 _RELOAD = f"{names.WORKER}reload_weights"
 _UPDATE_METHODS = (
     "reload_weights",
@@ -33,8 +42,8 @@ _IN_SCHEDULER = Part(
             f"{names.POOL}reset_prefix_cache", "to check the weights and release held blocks", "a hook before every cache reset"
         ),
     ),
-    start=f"{OURS}identity.updates:watch_engine_core",
-    guard=_GUARD,
+    start=updates.watch_engine_core,
+    guard=fixed.guard_engine,
 )
 
 _IN_WORKER = Part(
@@ -66,8 +75,8 @@ _IN_WORKER = Part(
             for name in ("set_weight_version", "fetch_weights", "get_weight_status")
         ),
     ),
-    start=f"{OURS}identity.updates:RankHooks",
-    guard=_GUARD,
+    start=updates.RankHooks,
+    guard=fixed.guard_engine,
 )
 
 _IN_GPU_WORKER = Part(
@@ -101,7 +110,7 @@ WEIGHT_UPDATES = Feature(
     without="The engine starts only under `vllm serve`, and refuses each way in which weights can change: "
     "`VLLM_SERVER_DEV_MODE`, `--weight-transfer-config`, `--worker-extension-cls`, `--enable-sleep-mode` and `--enable-lora`. "
     "`--load-format model_share` needs a `weight_version`.",
-    parts=(Part(Place.LAUNCHER, guard=f"{OURS}identity.fixed:guard_launcher"), _IN_SCHEDULER, _IN_WORKER, _IN_GPU_WORKER),
+    parts=(Part(Place.LAUNCHER, guard=fixed.guard_launcher), _IN_SCHEDULER, _IN_WORKER, _IN_GPU_WORKER),
 )
 
 WEIGHT_STATUS = Feature(
@@ -125,8 +134,8 @@ WEIGHT_STATUS = Feature(
                 Patch(f"{names.CORE}add_request", "to refuse requests after a failed update", "a hook that can refuse a request"),
                 Patch(f"{names.CORE}kvferry_get_weight_status", "to answer the API server", _RPC_HOOK, is_optional=True),
             ),
-            start=f"{OURS}identity.updates:serve_status",
+            start=updates.serve_status,
         ),
-        Part(Place.API_SERVER, CORE_CALLS, start=f"{OURS}server.hooks:start_weight_status"),
+        Part(Place.API_SERVER, CORE_CALLS, start=server_hooks.start_weight_status),
     ),
 )

@@ -15,6 +15,7 @@ from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.features import Place
+from kvferry.workers.vllm.features.hooks import WorkerHooks
 from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Sampled, TokenOutcome, decode, encode
 from kvferry.workers.vllm.handoff.agent import FinishedTransfers
 from kvferry.workers.vllm.roles.messages import StepMetadata
@@ -40,7 +41,7 @@ def start(context: WorkerContext) -> RankTokens | None:
     return RankTokens(engine, context.topology, runner)
 
 
-class RankTokens:
+class RankTokens(WorkerHooks):
     """Passes each request's first output token from prefill to decode, along with its KV. Use it on the engine thread.
 
     Only the rank whose sampler output vLLM uses sends the tokens. ``runner`` is the rank's vLLM model runner.

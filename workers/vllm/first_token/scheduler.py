@@ -17,6 +17,7 @@ from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
+from kvferry.workers.vllm.features.hooks import SchedulerHooks
 from kvferry.workers.vllm.first_token.messages import Sampled, StepTokens, TokenOutcome
 from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
@@ -47,14 +48,16 @@ def start(context: SchedulerContext) -> FirstTokens | UnusedTokens:
         return UnusedTokens(TokenOutcome.MODEL)
     if why := compat.find_obstacle(engine):
         raise FeatureUnavailableError(why, is_expected=True)
-    return FirstTokens(engine, context.side.weights, context.features.get_hooks(OptionalFeature.FAILOVER))
+    features = context.features
+    trails = features.get_hooks(ResumedRequests) if features.is_on(OptionalFeature.FAILOVER) else None
+    return FirstTokens(engine, context.side.weights, trails)
 
 
 def count_unused(_: SchedulerContext, __: str) -> UnusedTokens:
     return UnusedTokens(TokenOutcome.ENGINE)
 
 
-class UnusedTokens:
+class UnusedTokens(SchedulerHooks):
     """Counts every hand-off under the ``outcome`` for which this engine samples all first tokens itself."""
 
     def __init__(self, outcome: TokenOutcome) -> None:
@@ -71,7 +74,7 @@ class UnusedTokens:
         return counts
 
 
-class FirstTokens:
+class FirstTokens(SchedulerHooks):
     """Emits the first tokens that hand-offs supply.
 
     Create it while vLLM creates its scheduler. The connector API cannot add output, so this wraps ``update_from_output``.

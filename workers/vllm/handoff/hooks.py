@@ -12,6 +12,7 @@ from kvferry.workers.vllm.compat.polling import IdleAffinity, StepReaders, is_wo
 from kvferry.workers.vllm.compat.runtime import require_on_stack, reserve_for_loads, watch_fenced_steps
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step
 from kvferry.workers.vllm.features import Place
+from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
 from kvferry.workers.vllm.handoff.idle import IdleSteps
 from kvferry.workers.vllm.handoff.overlap import OverlapPlanner
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
@@ -49,7 +50,7 @@ def start_overlap(context: SchedulerContext) -> OverlappingLoads | None:
     return OverlappingLoads() if context.setup.is_staged and not context.setup.has_siblings else None
 
 
-class OverlappingLoads:
+class OverlappingLoads(SchedulerHooks):
     def __init__(self) -> None:
         self._planner = OverlapPlanner(watch_fenced_steps())
 
@@ -59,14 +60,14 @@ class OverlappingLoads:
             metadata.plan = plan
 
 
-class IdleScheduler:
+class IdleScheduler(SchedulerHooks):
     """Makes the engine core block instead of spinning in empty steps. It starts after the features that can be busy."""
 
     def __init__(self, context: SchedulerContext) -> None:
         self._idle = IdleSteps()
         self._was_idle = False
         self._readers = StepReaders()
-        self._busy_checks = context.features.list_handlers("is_busy")
+        self._busy_checks = context.features.list_handlers(SchedulerHooks.is_busy)
         # On CPUs, pause between empty steps, because polling for KV would take cores from the other engines on this host.
         if not context.setup.is_on_gpu:
             pause_between_steps(self._idle.take_pause)
@@ -89,7 +90,7 @@ class IdleScheduler:
         self._idle.note_change()
 
 
-class IdleRank:
+class IdleRank(WorkerHooks):
     """Makes a rank block for its next step, and leave the host's cores to busy engines, while its own runs empty steps."""
 
     def __init__(self, context: WorkerContext) -> None:

@@ -7,6 +7,7 @@ from kvferry.workers.vllm.compat.check import is_gpu_worker
 from kvferry.workers.vllm.compat.runtime import require_on_stack, watch_prefix_cache_resets, watch_unmapping, watch_weight_rpcs
 from kvferry.workers.vllm.compat.weight_status import serve_weight_status
 from kvferry.workers.vllm.features import Place
+from kvferry.workers.vllm.features.hooks import WorkerHooks
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
 from kvferry.workers.vllm.roles.scheduler import SchedulerContext
@@ -27,7 +28,7 @@ def serve_status(context: SchedulerContext) -> None:
     serve_weight_status(context.side.weights, accepts_any_version=context.setup.handoff_sibling is not None)
 
 
-class RankHooks:
+class RankHooks(WorkerHooks):
     """Follows the calls with which vLLM's worker changes its weights or unmaps its memory."""
 
     def __init__(self, context: WorkerContext) -> None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from kvferry.common.protocol.steps import StepMeter, StepTotals
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.types import Request, Step
+from kvferry.workers.vllm.features.hooks import SchedulerHooks
 from kvferry.workers.vllm.metrics.prompt_meter import StepTime
 
 _MAX_STEPS_IN_FLIGHT = 64
@@ -29,7 +30,7 @@ class _Work(NamedTuple):
     num_pairs: int = 0
 
 
-class StepRecorder:
+class StepRecorder(SchedulerHooks):
     """The hooks that fill ``meter``. ``requests`` has the scheduler's unfinished requests."""
 
     def __init__(self, requests: Mapping[RequestId, Request], *, is_pipelined: bool) -> None:

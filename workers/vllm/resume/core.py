@@ -10,10 +10,11 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import Difference
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
-from kvferry.workers.features.declarations import FeatureUnavailableError
+from kvferry.workers.features.declarations import FeatureUnavailableError, not_a_hook
 from kvferry.workers.vllm.compat import resume, scheduling
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import Request, Step, VllmConfig
+from kvferry.workers.vllm.features.hooks import SchedulerHooks
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.resume.admission import MoveAdmission
@@ -42,16 +43,16 @@ def start_handoffs(context: SchedulerContext) -> None:
     if not has_prefix_cache and engine.kv_transfer_config.kv_role != "kv_producer":
         report_off(OptionalFeature.MOVES_WITH_KV, "a move takes its KV from the prefix cache, which is off", is_expected=True)
     queues = scheduling.Queues(require_on_stack("Scheduler"))
-    resumed: ResumedRequests = context.features.get_hooks(OptionalFeature.FAILOVER)
+    resumed = context.features.get_hooks(ResumedRequests)
     resumed.handoffs = MoveHandoffs(queues, may_preempt=context.setup.groups.has_all_tokens and has_prefix_cache)
 
 
 def start_admission(context: SchedulerContext) -> None:
-    resumed: ResumedRequests = context.features.get_hooks(OptionalFeature.FAILOVER)
+    resumed = context.features.get_hooks(ResumedRequests)
     resumed.admission = MoveAdmission(scheduling.Queues(require_on_stack("Scheduler")))
 
 
-class ResumedRequests:
+class ResumedRequests(SchedulerHooks):
     """Handles, in vLLM's scheduler, the requests that fail over or migrate from one instance to another.
 
     Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
@@ -104,6 +105,7 @@ class ResumedRequests:
         self._models.plan_step(step)
         metadata.number = self._models.last_planned_step
 
+    @not_a_hook
     def can_report(self, req_id: str) -> bool:
         """Return whether a request may emit the first token that its prefill instance sampled, before it has run here.
 
@@ -112,6 +114,7 @@ class ResumedRequests:
         """
         return self._models.can_report(req_id)
 
+    @not_a_hook
     def take_report(self, req_id: str) -> dict[str, Any]:
         """Return ``kv_transfer_params`` that tell the API server which weights and LoRA adapter compute a request.
 

@@ -1,17 +1,4 @@
-"""The connector in vLLM's scheduler.
-
-A feature's hooks may have any of these methods:
-
-- ``add_request(request)`` runs before the core sees a request. It may append earlier output to the prompt, and then returns the
-  number of those tokens.
-- ``may_schedule(request, num_cached)`` returns False to keep a request waiting. Otherwise ``note_lookup`` follows with the same
-  arguments, and ``note_load(request)`` once the core loads KV for it.
-- ``plan_step(step, metadata)`` adds to the message for the ranks.
-- ``apply_output(output, report)`` runs after the core has applied the results of a step, if that had any.
-- ``end_step(time)`` runs once for each planned step, in order, with its ``StepTime`` or None.
-- ``finish_request(request, block_ids)`` may return ``kv_transfer_params`` that replace the core's.
-- ``is_busy()`` returns True to keep an idle engine stepping, and ``take_counts()`` returns increments of metrics.
-"""
+"""The connector in vLLM's scheduler."""
 
 from __future__ import annotations
 
@@ -40,6 +27,7 @@ from kvferry.workers.vllm.compat.runtime import can_repeat_step
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.features.hooks import SchedulerHooks
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
 from kvferry.workers.vllm.handoff.step_writes import StepWrites
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
@@ -70,16 +58,16 @@ class _Hooks:
     """The features' handlers of each event."""
 
     def __init__(self, features: FeatureSet) -> None:
-        self.add_request = features.list_handlers("add_request")
-        self.may_schedule = features.list_handlers("may_schedule")
-        self.note_lookup = features.list_handlers("note_lookup")
-        self.note_load = features.list_handlers("note_load")
-        self.plan_step = features.list_handlers("plan_step")
-        self.apply_output = features.list_handlers("apply_output")
-        self.end_step = features.list_handlers("end_step")
-        self.finish_request = features.list_handlers("finish_request")
-        self.is_busy = features.list_handlers("is_busy")
-        self.take_counts = features.list_handlers("take_counts")
+        self.add_request = features.list_handlers(SchedulerHooks.add_request)
+        self.may_schedule = features.list_handlers(SchedulerHooks.may_schedule)
+        self.note_lookup = features.list_handlers(SchedulerHooks.note_lookup)
+        self.note_load = features.list_handlers(SchedulerHooks.note_load)
+        self.plan_step = features.list_handlers(SchedulerHooks.plan_step)
+        self.apply_output = features.list_handlers(SchedulerHooks.apply_output)
+        self.end_step = features.list_handlers(SchedulerHooks.end_step)
+        self.finish_request = features.list_handlers(SchedulerHooks.finish_request)
+        self.is_busy = features.list_handlers(SchedulerHooks.is_busy)
+        self.take_counts = features.list_handlers(SchedulerHooks.take_counts)
 
 
 class SchedulerConnector:

@@ -1,13 +1,4 @@
-"""The connector in one of vLLM's ranks.
-
-A feature's hooks may have any of these methods:
-
-- ``attach(side)`` runs once the rank has its :class:`WorkerSide`, and ``release_cache()`` before vLLM frees the KV cache.
-- ``prepare_batch(metadata)`` runs before the model runner adds a step's new requests.
-- ``begin_step(metadata)`` runs before a step's transfers start, and ``note_transfers(metadata)`` afterwards if it has any.
-- ``end_step()`` runs after the forward pass, and ``note_finished(transfers)`` when transfers may have ended.
-- ``take_report()`` returns a :class:`RankReport` to add to the core's, or None.
-"""
+"""The connector in one of vLLM's ranks."""
 
 from __future__ import annotations
 
@@ -25,6 +16,7 @@ from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.check import check_layers, check_worker
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.features.hooks import WorkerHooks
 from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
 from kvferry.workers.vllm.metrics.stats import Stats, stats_of
@@ -59,14 +51,14 @@ class _Hooks:
     """The features' handlers of each event."""
 
     def __init__(self, features: FeatureSet) -> None:
-        self.attach = features.list_handlers("attach")
-        self.release_cache = features.list_handlers("release_cache")
-        self.prepare_batch = features.list_handlers("prepare_batch")
-        self.begin_step = features.list_handlers("begin_step")
-        self.note_transfers = features.list_handlers("note_transfers")
-        self.end_step = features.list_handlers("end_step")
-        self.note_finished = features.list_handlers("note_finished")
-        self.take_report = features.list_handlers("take_report")
+        self.attach = features.list_handlers(WorkerHooks.attach)
+        self.release_cache = features.list_handlers(WorkerHooks.release_cache)
+        self.prepare_batch = features.list_handlers(WorkerHooks.prepare_batch)
+        self.begin_step = features.list_handlers(WorkerHooks.begin_step)
+        self.note_transfers = features.list_handlers(WorkerHooks.note_transfers)
+        self.end_step = features.list_handlers(WorkerHooks.end_step)
+        self.note_finished = features.list_handlers(WorkerHooks.note_finished)
+        self.take_report = features.list_handlers(WorkerHooks.take_report)
 
 
 class WorkerConnector:

@@ -17,6 +17,7 @@ from kvferry.workers.vllm.compat.liveness import add_liveness
 from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obstacle
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit
 from kvferry.workers.vllm.compat.weight_status import add_weight_status
+from kvferry.workers.vllm.features.hooks import ServerHooks
 from kvferry.workers.vllm.server.middleware import ServerContext
 from kvferry.workers.vllm.server.rendering import add_rendering_routes
 from kvferry.workers.vllm.server.shutdown import delay_shutdown
@@ -73,7 +74,7 @@ def start_rendering(context: ServerContext) -> None:
     context.adapter.announce(Feature.RENDER)
 
 
-class DelayedShutdown:
+class DelayedShutdown(ServerHooks):
     """Defers SIGTERM until the instance has drained."""
 
     def __init__(self, context: ServerContext) -> None:

@@ -1,7 +1,4 @@
-"""kvferry's middleware in vLLM's FastAPI application, which starts the API server's features.
-
-A feature's hooks may have the method ``begin_serving(departure)``, which runs once all have started.
-"""
+"""kvferry's middleware in vLLM's FastAPI application, which starts the API server's features."""
 
 from __future__ import annotations
 
@@ -19,6 +16,7 @@ from kvferry.workers.resume.servers import ServerGroup
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.features.hooks import ServerHooks
 from kvferry.workers.vllm.resume.server import ServerAdapter
 from kvferry.workers.vllm.server.relaying import Relay
 
@@ -76,7 +74,7 @@ class ServerMiddleware:
         if self._adapter.can_record("/v1/responses") and not getattr(responses, "enable_store", True):
             self._adapter.announce(Feature.STATELESS)
         resume = ResumeMiddleware(context.app, self._adapter, servers)
-        for begin_serving in self._features.list_handlers("begin_serving"):
+        for begin_serving in self._features.list_handlers(ServerHooks.begin_serving):
             begin_serving(resume.departure)
         return Relay(resume, self._outer_app, servers, _find_stored(responses)) if num_servers > 1 else resume
 
