@@ -38,8 +38,8 @@ class RoundRobin(PlacementPolicy):
 class Sglang(PlacementPolicy):
     """``cache_aware`` in each pool: the longest prefix, or the least load if that is short or the pool is imbalanced."""
 
-    cache_threshold: float = 0.6
-    balance_abs_threshold: int = 4
+    cache_threshold: float = 0.6  # Tuned. SGLang's default is 0.3.
+    balance_abs_threshold: int = 4  # Tuned. SGLang's default is 64.
     balance_rel_threshold: float = 1.5
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
@@ -146,8 +146,8 @@ class LlmD(_Accounting):
     """Prefill: the lowest token load, among the instances with a long prefix unless they lag too far. Decode: the least load."""
 
     profile: EngineSpec
-    affinity_threshold: float = 0.5
-    max_penalty_seconds: float = 2.0
+    affinity_threshold: float = 0.5  # Tuned. llm-d's default is 0.8.
+    max_penalty_seconds: float = 2.0  # Tuned. llm-d's default is 18.
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
         pool = candidates.prefills
