@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvferry
-description: Disaggregated LLM serving with routers, prefill and decode pools, and a KV transfer sidecar in each engine pod
+description: Disaggregated LLM serving with routers, vLLM or SGLang instances, and a KV transfer sidecar in each engine pod
 type: application
 version: 0.7.0-dev.0
 appVersion: 0.7.0.dev0

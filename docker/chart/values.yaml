@@ -1,4 +1,4 @@
-# docs/deploy/kubernetes.md explains these values, and values.schema.json checks them.
+# docs/deploy/kubernetes.md is the guide to this chart, and values.schema.json checks these values.
 
 image:
   # The chart uses REGISTRY/kvferry-{router,daemon,vllm,sglang}:TAG, as built by docker/build.sh. The registry is required.
@@ -49,11 +49,11 @@ serviceAccount:
   name: "" # default: the release's name if it is created, and otherwise the namespace's default account
   annotations: {}
 
-# The pools to run. For vLLM, prefer [both]: one pool in which the routers hand off where that pays.
+# The roles to run. For vLLM, prefer [both]: one pool in which the routers hand off where that pays.
 # It can also run beside the fixed roles.
 roles: [prefill, decode]
 
-# A pool's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.
+# A role's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.
 both:
   replicas: 2 # null leaves the count to an autoscaler of your own
   autoscaling: # needs KEDA and monitoring.prometheusUrl, and replaces `replicas`
@@ -90,7 +90,7 @@ engine:
   gpuResource: nvidia.com/gpu # one is requested per rank; "" requests none
   # Connector settings, such as staging_bytes, and device_path: staged (the default), auto, rdma or nixl.
   connector: {}
-  kvEvents: true # publish the prefix cache's contents to the routers
+  kvEvents: true # publish the prefix cache's contents to the routers, on port 5557 plus the data-parallel rank
   args: []
   env: []
   envFrom: []
@@ -129,6 +129,7 @@ pod:
   annotations: {}
   volumes: []
   # Further PodSpec fields, such as nodeSelector or hostNetwork. Containers, volumes and pull secrets are added to the chart's.
+  # Init containers run before the sidecar. Your volumes, variables and mounts replace the chart's of the same name or path.
   spec: {}
 
 rdma:
@@ -202,7 +203,7 @@ monitoring:
   interval: 15s
   labels: {}
 
-# How long a terminating pod may finish its requests; default: 120 for engines and 1800 for routers. A pool's last ready pod first
+# How long a terminating pod may finish its requests; default: 120 for engines and 1800 for routers. A role's last ready pod first
 # serves until its replacement is ready: for up to half of this value, or by default for up to engine.startupSeconds.
 drainSeconds: null
 logFormat: json

@@ -171,8 +171,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Only {{ $value | humanizePercentage }} of the pool {{ $labels.pool }} is free or evictable."
-          description: List the holders with kvferry blocks --held. Add instances or enlarge the pool.
+          summary: "Only {{ $value | humanizePercentage }} of the block pool {{ $labels.pool }} is free or evictable."
+          description: List the holders with kvferry blocks --held. Add instances or enlarge the block pool.
 
       - alert: KvferryBlocksQuarantined
         expr: kvferry_sidecar_pool_blocks{state="quarantined"} > 0

@@ -162,7 +162,7 @@ disk_bytes_option = partial(
 disk_write_option = partial(
     storage_option,
     DiskWrite.THROUGH,
-    "When cached blocks are written to disk. through: soon after they are stored. back: once three quarters of the pool is "
+    "When cached blocks are written to disk. through: soon after they are stored. back: once three quarters of the store is "
     "unwritten; unwritten blocks are lost if the sidecar is killed.",
 )
 object_url_option = partial(
@@ -192,8 +192,8 @@ verify_option = partial(
 quota_option = partial(
     tenants_option,
     (),
-    "Limit a tenant to a size (acme=2GiB) or percentage (acme=10%) of each pool, and to the same fraction of the disk tier. "
-    "At its limit, a tenant evicts its own blocks.",
+    "Limit a tenant to a size (acme=2GiB) or percentage (acme=10%) of each block pool, and to the same fraction of the disk "
+    "tier. At its limit, a tenant evicts its own blocks.",
     lambda text: tuple(map(Quota.parse, name_list(text))),
     metavar="NAME=LIMIT",
 )

@@ -158,7 +158,7 @@ class RouterConfig(AdmissionOptions):
     expected_models: tuple[str, ...] = routing_option(
         (),
         "Models that get 503 instead of 404 before any instance has served them. Routers remember served models in Redis, so "
-        "this is needed only with an embedded directory, or for a pool that starts at zero.",
+        "this is needed only with an embedded directory, or for a model that starts without instances.",
         values.list_of(str),
         metavar="NAME",
     )

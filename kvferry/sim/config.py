@@ -262,8 +262,8 @@ class PlanConfig(OfflineOptions):
     prefill_attention_dp: int | None = _hardware(
         None, "Its data-parallel attention ranks.", default_text="1 with --prefill-gpus, or else --attention-dp"
     )
-    max_instances: int = _cluster(256, "Largest pool that the search tries.", positive=True)
-    rack_layout: RackLayout = _cluster(RackLayout.MIXED, "mixed: each rack has both roles. split: each pool fills its own racks.")
+    max_instances: int = _cluster(256, "Maximum instances per role that the search tries.", positive=True)
+    rack_layout: RackLayout = _cluster(RackLayout.MIXED, "mixed: each rack has both roles. split: each role fills its own racks.")
     oversubscription: float = _cluster(1.0, "Oversubscription of the rack uplinks, such as 3:1.", _parse_ratio, metavar="RATIO")
     slow_nic: tuple[tuple[str, float], ...] = _cluster(
         (),

@@ -37,7 +37,7 @@ class Workload:
 def build_cluster(options: SimOptions, num_prefills: int, num_decodes: int, store_bytes: int) -> ClusterSpec:
     """Describe a cluster on a non-blocking fabric. Raises ConfigError if it is too large, or if the model does not fit."""
     if max(num_prefills, num_decodes) > _MAX_INSTANCES:
-        raise ConfigError(f"a simulated pool has at most {_MAX_INSTANCES:,} instances")
+        raise ConfigError(f"a simulated role has at most {_MAX_INSTANCES:,} instances")
     engine = estimate_engine(options)
     return ClusterSpec(
         engine=engine,

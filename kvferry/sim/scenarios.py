@@ -19,10 +19,10 @@ _OVERLOAD = 1.1
 DESCRIPTIONS = {
     Scenario.GOOD: "non-blocking fabric",
     Scenario.RACKS: "3:1 uplinks, both roles in each rack",
-    Scenario.SPLIT_RACKS: "3:1 uplinks, each pool in its own racks",
+    Scenario.SPLIT_RACKS: "3:1 uplinks, each role in its own racks",
     Scenario.SLOW_NIC: "one prefill NIC at a quarter of its speed",
-    Scenario.OVERLOAD: f"{_OVERLOAD:.0%} of the prefill pool's capacity",
-    Scenario.GROWTH: "both pools and the load double after a third of the requests",
+    Scenario.OVERLOAD: f"{_OVERLOAD:.0%} of the prefill instances' capacity",
+    Scenario.GROWTH: "the instances and the load double after a third of the requests",
 }
 
 

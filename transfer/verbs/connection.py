@@ -208,7 +208,7 @@ class Adapter:
             if nbytes <= self._max_region_bytes:
                 raise
             why = f"its max_mr_size is {self._max_region_bytes}, and {error.why}"
-            raise ConfigError(error.what, where=error.where, why=why, hint="Use a smaller pool or store.") from error
+            raise ConfigError(error.what, where=error.where, why=why, hint="Use a smaller staging pool or store.") from error
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int, *, writable: bool = False) -> Any:
         """Register ``nbytes`` of accelerator memory at ``offset`` in the dma-buf ``fd``, and return its pyverbs MR.

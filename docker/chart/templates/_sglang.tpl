@@ -10,11 +10,11 @@
 {{- /* DP attention divides the tensor-parallel ranks instead of repeating them. */ -}}
 {{- $replicas := has "--enable-dp-attention" $engine.args | ternary 1 $dp -}}
 {{- if and (gt .nodes 1) (gt $replicas 1) -}}
-{{- fail "SGLang's data-parallel replicas cannot span nodes. Put --attn-dp-size in engine.args, or raise the pool's replicas." -}}
+{{- fail "SGLang's data-parallel replicas cannot span nodes. Put --attn-dp-size in engine.args, or raise the role's replicas." -}}
 {{- end -}}
 {{- /* A node has either whole stages or an equal part of one. */ -}}
 {{- if or (mod (mul $tp $pp) .nodes) (and (mod $pp .nodes) (mod .nodes $pp)) -}}
-{{- fail (printf "The %s pool has %d pipeline stage(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $pp $tp .nodes) -}}
+{{- fail (printf "Each instance of role %s has %d pipeline stage(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $pp $tp .nodes) -}}
 {{- end -}}
 {{- $ranks := div (mul $tp $pp $replicas) .nodes -}}
 {{- $addsStore := and .sidecar.storeBytes (eq .role "prefill") -}}

@@ -28,7 +28,7 @@ pool's merged values), nodes and isLeader, and returns:
 {{- $perEngine := mul $tp $pp $pcp -}}
 {{- $ranks := div (mul $perEngine $dp) .nodes -}}
 {{- if or (mod (mul $perEngine $dp) .nodes) (and (mod $ranks $perEngine) (mod $perEngine $ranks)) -}}
-{{- fail (printf "The %s pool has %d data-parallel engine(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $dp $perEngine .nodes) -}}
+{{- fail (printf "Each instance of role %s has %d data-parallel engine(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $dp $perEngine .nodes) -}}
 {{- end -}}
 {{- if eq .nodes 1 -}}
 {{- $isExternal := include "kvferry.flag" (list $engine.args "--data-parallel-rank" "-dpn") -}}

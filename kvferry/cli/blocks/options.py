@@ -49,12 +49,12 @@ class NodesConfig(AdminClientOptions):
     router: str = router_option("Router that lists the nodes and tokenizes text.", group=_NODES)
     daemon: tuple[str, ...] = option(
         (),
-        "Control addresses of the sidecars to query, instead of those that the router lists. Append #store0 for only that pool.",
+        "Control addresses of the sidecars to query, instead of those that the router lists. Append #store0 for one block pool.",
         list_of(_parse_daemon),
         group=_NODES,
         metavar="HOST:PORT",
     )
-    node: str = option("", "Select an instance, or one pool.", parse_name, variable="BLOCKS_NODE", group=_NODES)
+    node: str = option("", "Select an instance, or one block pool.", parse_name, variable="BLOCKS_NODE", group=_NODES)
     json: bool = option(False, "Print the result as JSON.")
 
 

@@ -57,7 +57,7 @@ def available(pool_bytes: int, root: Path = _ROOT) -> Row:
     found = available_memory(root)
     huge = free_huge_pages(root)  # Reserved pages do not count as available, but an arena uses them first.
     enough = pool_bytes <= max(found.size, huge.free * huge.page_bytes)
-    why = f"{shown_bytes(found.size)} available ({found.limit}); the pools need {shown_bytes(pool_bytes)}"
+    why = f"{shown_bytes(found.size)} available ({found.limit}); the block pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else "Lower --pool-bytes, or give the host or container more memory."
     return Row("memory", CheckState.OK if enough else CheckState.MISSING, why, hint, needed=True)
 
@@ -71,9 +71,7 @@ def huge_pages(pool_bytes: int, root: Path = _ROOT) -> Row:
         return Row(what, CheckState.OK, f"{shown_bytes(free)} free in {shown_bytes(pages.page_bytes)} pages")
     why = f"{shown_bytes(free)} free, so a {shown_bytes(pool_bytes)} arena will use normal pages"
     num_pages = -(-pool_bytes // pages.page_bytes) if pages.page_bytes else 0
-    return Row(
-        what, CheckState.SLOW, why, f"Reserve enough for the pools: sysctl vm.nr_hugepages={num_pages}" if num_pages else ""
-    )
+    return Row(what, CheckState.SLOW, why, f"Reserve enough huge pages: sysctl vm.nr_hugepages={num_pages}" if num_pages else "")
 
 
 def transparent_huge_pages(root: Path = _ROOT) -> Row:
@@ -103,7 +101,7 @@ def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:
     if not needed:
         return Row(what, CheckState.OK, f"{shown_bytes(free)} free; used only with --arena-dir {mount}")
     enough = pool_bytes <= free
-    why = f"{shown_bytes(free)} free; the pools need {shown_bytes(pool_bytes)}"
+    why = f"{shown_bytes(free)} free; the block pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else f"Enlarge it with `mount -o remount,size=SIZE {mount}` or `docker run --shm-size`."
     return Row(what, CheckState.OK if enough else CheckState.MISSING, why, hint, needed)
 

@@ -96,7 +96,7 @@ def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Pa
     _, limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)  # The daemon raises its soft limit to the hard one.
     if limit == resource.RLIM_INFINITY or _has_ipc_lock(root):
         return Row(what, CheckState.OK, "unlimited")
-    why = f"limited to {shown_bytes(limit)}; the pools need {shown_bytes(pool_bytes * num_ports)}"
+    why = f"limited to {shown_bytes(limit)}; the block pools need {shown_bytes(pool_bytes * num_ports)}"
     if num_ports > 1:
         why += f", because it is registered on {num_ports} ports (see --rdma-devices)"
     if pool_bytes * num_ports <= limit:

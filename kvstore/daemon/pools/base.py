@@ -139,7 +139,7 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
     layout = worker.layout if worker.gives_blocks else fits
     if layout.blocks > fits.blocks:
         raise MemoryUnavailableError(
-            "the pool cannot hold the engine's blocks",
+            "the block pool cannot hold the engine's blocks",
             where=Where(stage=Stage.ATTACH, peer=str(address)),
             why=f"it has {arena_bytes} bytes, and {layout.blocks} blocks need {layout.pool_bytes}",
             hint="Give the sidecar a larger --pool-bytes, or the engine a smaller KV cache.",
@@ -147,7 +147,7 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
     flag = "--store-bytes" if worker.role is Role.STORE else "--pool-bytes"
     if layout.blocks == 0:
         raise MemoryUnavailableError(
-            "the pool cannot hold a single block",
+            "the block pool cannot hold a single block",
             where=Where(stage=Stage.ATTACH, peer=str(address)),
             why=f"it has {arena_bytes} bytes, a block of {layout.block_tokens} tokens needs {layout.block_bytes}",
             hint=f"Give the sidecar a larger {flag}.",
@@ -156,7 +156,7 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
     # A staging pool need not hold a whole prompt, because it transfers long ones in segments.
     if needed > layout.blocks and not worker.gives_blocks:
         log.warning(
-            "the pool cannot hold one sequence of the maximum context length: %s. Increase %s.",
+            "the block pool cannot hold one sequence of the maximum context length: %s. Increase %s.",
             logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=arena_bytes),
             flag,
         )
@@ -459,7 +459,7 @@ class BasePool:
                 why = "an earlier worker lost its session while it held blocks, and its process still maps the pool"
                 where = Where(stage=Stage.ATTACH, peer=str(self.address))
                 hint = "Resume or kill that process."
-                raise PeerUnavailableError("the pool cannot change its format", where=where, why=why, hint=hint)
+                raise PeerUnavailableError("the block pool cannot change its format", where=where, why=why, hint=hint)
             self._pending = in_own_thread(previous.close)
             self.generation_or_none = None
         await self._finish_pending()

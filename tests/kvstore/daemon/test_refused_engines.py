@@ -21,7 +21,7 @@ from tests.fakes.cluster import serving
 from tests.kvstore.daemon.cluster import cluster_in
 from tests.support.daemons import LAYOUT, Worker, eventually, worker_info
 
-REASON = "the sidecar d refused its engine: the pool cannot hold the engine's blocks"
+REASON = "the sidecar d refused its engine: the block pool cannot hold the engine's blocks"
 
 
 @contextlib.asynccontextmanager
