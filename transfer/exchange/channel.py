@@ -230,11 +230,15 @@ class Watchdog:
         self._num_reads = self._num_missed = 0
         asyncio.get_running_loop().call_later(_PING_SECONDS, self._check)
 
+    @property
+    def has_expired(self) -> bool:
+        return self._num_missed >= _MAX_MISSED_PINGS
+
     def _check(self) -> None:
         channel = self._channel
         self._num_missed = self._num_missed + 1 if channel.num_reads == self._num_reads else 0
         self._num_reads = channel.num_reads
-        if self._num_missed >= _MAX_MISSED_PINGS or not self._is_needed():
+        if self.has_expired or not self._is_needed():
             channel.abort()
         elif channel.is_open:
             channel.send([Ping()])

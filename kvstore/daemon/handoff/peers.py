@@ -54,6 +54,9 @@ class _Peer:
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
+        self.watchdog: Watchdog | None = None
+        # Set if its previous channel has gone silent, until the attempt to reconnect gets a response or fails.
+        self.freeze_error: KvferryError | None = None
         # KV requests fall back to gRPC if no persistent connection to the peer can be opened. This has the function that cancels
         # each such request.
         self.relayed: dict[int, Callable[[], None]] = {}
@@ -92,7 +95,7 @@ class Peers:
     def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         """Queue a request for KV to the sidecar at ``address``, and return a thread-safe function that cancels it."""
         peer = self._find_or_connect(address)
-        if _waits_for_kv(request) and (error := self._find_stall(address)):
+        if _waits_for_kv(request) and (error := self._find_stall(address) or peer.freeze_error):
             self._decline(address, request)
             refusal = self._loop.call_soon(reply, Answer(error=error))
             return partial(self._loop.call_soon_threadsafe, refusal.cancel)
@@ -217,6 +220,8 @@ class Peers:
         except KvferryError:
             self._stalls.suspect(peer.address)
             raise
+        finally:
+            peer.freeze_error = None
         data_address = located.partition("@")[2]
         self._note_data_address(peer.address, data_address)
         opening = in_setup_thread(peer.address, partial(_open_socket, located))
@@ -235,7 +240,7 @@ class Peers:
         lose = partial(self._lose, peer, "the connection was closed, or the peer has frozen")
         peer.channel = Channel(sock, Answer | Ping, partial(self._receive, peer), lose, cipher)
         self._stalls.watch(data_address, sock, peer)
-        Watchdog(peer.channel, lambda: bool(peer.calls) or self._loop.time() < peer.used_at + _IDLE_SECONDS)
+        peer.watchdog = Watchdog(peer.channel, lambda: bool(peer.calls) or self._loop.time() < peer.used_at + _IDLE_SECONDS)
         self._unflushed.add(peer)
         self._flush(False)
         return True
@@ -264,6 +269,9 @@ class Peers:
             cause = PeerUnavailableError("the hand-off lost its peer's sidecar", where=where, why=cause)
         calls = peer.calls
         peer.calls = {}
+        if calls and peer.watchdog is not None and peer.watchdog.has_expired:
+            # The loads that have waited for their turn start now. They would time out a few at a time, and hold staging slots.
+            self._find_or_connect(peer.address).freeze_error = cause
         for _, _, reply in calls.values():
             reply(Answer(error=cause))
 

@@ -304,6 +304,34 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
     await hand_off(*engines)
 
 
+async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypatch):
+    address = "127.0.0.1:1"
+    locations = asyncio.Queue()
+    answers = asyncio.Queue()
+    ours, frozen = socket.socketpair()
+    ours_again, resumed = socket.socketpair()
+    sockets = {"before": ours, "after": ours_again}
+    monkeypatch.setattr(peers.Peers, "call_rpc", lambda *_: locations.get())
+    monkeypatch.setattr(peers, "_open_socket", lambda located: (sockets[located], None))
+    caller = peers.Peers(None)
+    async with asyncio.timeout(20), MockEnd(*await asyncio.open_unix_connection(sock=resumed)) as peer:
+        with frozen, monkeypatch.context() as hurried:
+            hurried.setattr("kvferry.transfer.exchange.channel._PING_SECONDS", 0.001)
+            locations.put_nowait("before")
+            for name in ("in flight", "queued"):
+                caller.call(address, m.Request(name), TICKET, answers.put_nowait)
+                assert "frozen" in (await answers.get()).error.why
+
+        locations.put_nowait("after")
+        decline = (await peer.receive())["request"]
+        assert (decline["name"], decline["action"]) == ("queued", m.Action.DECLINE)
+        caller.call(address, m.Request("later"), TICKET, answers.put_nowait)
+        caller.flush_with([None], 1)
+        peer.send(m.Answer((await peer.receive())["id"]))
+        assert (await answers.get()).error is None
+        await caller.close()
+
+
 async def test_invalid_messages_of_a_rank_close_only_its_channel(cluster, engines, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.attachment.sockets._PAUSE_SECONDS", 0)
     pools = await call(f"unix:{tmp_path}/p/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 1, 1, 1, False, 1, 1))
