@@ -489,6 +489,7 @@ class Exposed(Message, frozen=True, tag=19):
         view: The index of this set of arrays. An ordinary cache has only view 0.
         group: The KV cache group whose block table addresses the arrays.
         layout: The layout of the arrays as JSON. It is not needed for view 0, which has the layout of the rank's pool.
+        shares_timings: Whether the rank accepts :class:`Timings`.
     """
 
     token: int
@@ -498,6 +499,7 @@ class Exposed(Message, frozen=True, tag=19):
     view: Count = 0
     group: Count = 0
     layout: str = ""
+    shares_timings: bool = False
 
 
 class Resident(Message, frozen=True, tag=20):
@@ -528,8 +530,27 @@ class Holds(Message, frozen=True, tag=21):
     loads: tuple[HeldLoad, ...]
 
 
+class Timing(Struct, frozen=True):
+    """The bytes per second at which ``path`` has carried ``num_bytes`` of a load of ``load_bytes`` from ``source``."""
+
+    source: str
+    load_bytes: Annotated[int, Meta(gt=0)]
+    path: DevicePath
+    num_bytes: Annotated[int, Meta(gt=0)]
+    rate: Annotated[float, Meta(gt=0)]
+
+
+class Timings(Message, frozen=True, tag=22):
+    """The results of a decode rank's trials of paths, which its sidecar forwards to other ranks.
+
+    Earlier releases reject this message. A rank thus sends it only after the sidecar has answered its Exposed with an empty one.
+    """
+
+    timings: tuple[Timing, ...] = ()
+
+
 FromRank: TypeAlias = (
-    Offer | Pages | Layers | Staged | Withdraw | WithdrawName | Expect | Fill | Cancel | Exposed | Resident | Holds
+    Offer | Pages | Layers | Staged | Withdraw | WithdrawName | Expect | Fill | Cancel | Exposed | Resident | Holds | Timings
 )
 
 
@@ -622,4 +643,4 @@ class Arrived(Message, frozen=True, tag=37):
     end_token: int
 
 
-ToRank: TypeAlias = Stage | Unstage | Drained | Watched | Released | Expected | Opened | Arrived | Answer
+ToRank: TypeAlias = Stage | Unstage | Drained | Watched | Released | Expected | Opened | Arrived | Answer | Timings

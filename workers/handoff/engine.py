@@ -128,6 +128,9 @@ class HandoffEngine:
                     self.receiver.handle(message)
                 elif isinstance(message, m.Expected):
                     self._on_expected(message)
+                elif isinstance(message, m.Timings):
+                    assert self._direct is not None  # noqa: S101 - other ranks do not ask for timings
+                    self._direct.borrow_timings(message)
                 else:
                     self.sender.handle(message)
 

@@ -17,7 +17,7 @@ from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Fill, FromRank, Reply, Request
+from kvferry.transfer.exchange.messages import Exposed, Fill, FromRank, Reply, Request, Timings
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.types import decode_owner
@@ -33,6 +33,7 @@ class RankChannel:
     """Serves one engine rank's hand-off messages on ``sock``, until the socket closes or the rank detaches.
 
     ``info`` describes the rank. ``count_siblings`` returns how many ranks of the same engine have such a connection.
+    ``forward_timings`` passes the results of the rank's trials on to other ranks.
     """
 
     def __init__(
@@ -46,8 +47,11 @@ class RankChannel:
         log: HandoffLog,
         count_siblings: Callable[[], int],
         ticker: Ticker | None = None,
+        forward_timings: Callable[[Timings], None] = lambda _: None,
     ) -> None:
         self.is_open = True
+        self._forward_timings = forward_timings
+        self._shares_timings = False
         self._marks = marks
         self._info = info
         self._node = pool.address
@@ -72,6 +76,10 @@ class RankChannel:
             # the KV is unknown, first read the messages that are waiting in the rank's socket.
             pass
         return self.exchange.submit(request, ticket, reply)
+
+    def send_timings(self, message: Timings) -> None:
+        if self._shares_timings:
+            self.send([message])
 
     def close(self) -> None:
         if self.is_open:
@@ -100,9 +108,15 @@ class RankChannel:
         )
 
     def _receive(self, messages: Sequence[FromRank]) -> None:
-        self.exchange.receive(messages)
+        self.exchange.receive([message for message in messages if not isinstance(message, Timings)])
         if Fill in map(type, messages):
             dp_rank = self._info.dp_rank
             fills = [message for message in messages if isinstance(message, Fill)]
             cohorts = {(dp_rank, fill.sources[0][1].name) if fill.is_first and fill.sources else None for fill in fills}
             self._peers.flush_with(cohorts, self._count_siblings())
+        for message in messages:
+            if isinstance(message, Timings):
+                self._forward_timings(message)
+            elif isinstance(message, Exposed):
+                self._shares_timings = message.shares_timings
+                self.send_timings(Timings())

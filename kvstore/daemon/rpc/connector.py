@@ -32,7 +32,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.handoff import Rank, ReleasedService, find_rank, submit_released
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Action, Answer, Reply, Request
+from kvferry.transfer.exchange.messages import Action, Answer, Reply, Request, Timings
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import RequestId, Role
@@ -212,7 +212,10 @@ class ConnectorService:
         if rank is None:
             raise ProtocolError("the worker has not called OpenRank, or already has a channel")
         count_siblings = partial(self._count_siblings, rank.info)
-        rank.channel = RankChannel(sock, marks, rank.info, node, max_staged, self._peers, self._log, count_siblings, self._ticker)
+        forward = partial(self._forward_timings, rank)
+        rank.channel = RankChannel(
+            sock, marks, rank.info, node, max_staged, self._peers, self._log, count_siblings, self._ticker, forward
+        )
 
     def list_ranks(self) -> list[LocalRank]:
         """Return the address, KV layout and transfer engines of each engine rank that is attached to this sidecar."""
@@ -267,6 +270,12 @@ class ConnectorService:
             return 1
         count = sum([rank.info.dp_rank == info.dp_rank for rank in self._ranks.values() if rank.channel and rank.channel.is_open])
         return min(count, info.tp_size * info.pp_size)
+
+    def _forward_timings(self, sender: _Rank, message: Timings) -> None:
+        """Send a rank's timings to its counterpart in each other replica. Its own replica has run the same trials."""
+        for rank in self._ranks.values():
+            if rank is not sender and rank.info.rank == sender.info.rank and rank.channel is not None:
+                rank.channel.send_timings(message)
 
     def _list_attached(self) -> list[_Rank]:
         return list(filter(_is_attached, self._ranks.values()))

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.types import DevicePath
 from tests.sim.handoff import hosts
 from tests.sim.handoff.hosts import HostWorld, make_engine
@@ -51,12 +52,15 @@ def test_broken_path_is_not_chosen_however_fast_it_is(rdma, nixl, expected, uses
 
 @both_engines
 @pytest.mark.parametrize("fast", ["rdma", "nixl", "staged"])
-def test_slow_paths_carry_only_the_start_of_the_first_prompts(fast, uses_client):
+def test_slow_paths_carry_only_the_start_of_the_first_prompts(fast, uses_client, monkeypatch):
+    shared = []
+    monkeypatch.setattr(ConnectorService, "_forward_timings", lambda self, rank, message: shared.extend(message.timings))
     rates = replace(hosts.Rates(4, 4, 4), **{fast: 128})
     world = HostWorld(PAIR, lambda *_: rates, 3, prompt_tokens=(61, 64), uses_client=uses_client).run()
     assert world.list_paths() == [fast] * 3
     assert len(world.num_bytes) == 3
     assert world.num_bytes[fast] > 0.8 * world.num_bytes.total()
+    assert max(shared, key=lambda timing: timing.rate).path.value == fast
 
 
 def test_staging_is_charged_for_its_copies():

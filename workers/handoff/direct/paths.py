@@ -161,7 +161,9 @@ class DirectPaths:
             for number, cache in self.caches.items():
                 description = describe_cache(cache, self.reader.metadata) if self.reader else b""
                 layout = cache.layout.to_json() if number else ""
-                described.append(Exposed(self._token, paths, cache.spare, description, number, self.views[number].group, layout))
+                group = self.views[number].group
+                exposed = Exposed(self._token, paths, cache.spare, description, number, group, layout, shares_timings=True)
+                described.append(exposed)
         return described
 
     def close(self) -> None:

@@ -35,9 +35,9 @@ from kvferry.workers.handoff.direct.choice import Choice, PathChooser
 from kvferry.workers.handoff.direct.dmabufs import Export
 from kvferry.workers.handoff.direct.loans import Lenders
 from kvferry.workers.handoff.direct.paths import DirectPaths
-from kvferry.workers.handoff.direct.speeds import PathSpeeds, Trial, is_timed
+from kvferry.workers.handoff.direct.speeds import PathSpeeds, Trial, is_representative, is_timed
 from kvferry.workers.handoff.direct.timing import LoadTimer
-from kvferry.workers.handoff.link import Outbox
+from kvferry.workers.handoff.link import Link, Outbox
 from kvferry.workers.handoff.memory import Copies, when_copied
 from kvferry.workers.handoff.receiver import Incoming, Receiver
 from kvferry.workers.handoff.sender import new_key
@@ -75,6 +75,7 @@ class _Survey(Struct, eq=False):
     num_bytes: int
     tried: list[DevicePath] = field(default_factory=list)
     failed: set[DevicePath] = field(default_factory=set)
+    timings: list[m.Timing] = field(default_factory=list)
 
 
 class _Attempt(Struct, eq=False):
@@ -133,6 +134,7 @@ class DirectReceiver:
             view: PathChooser(caches[view].spare if caches else 0, is_required=paths.is_required) for view in paths.views
         }
         self._speeds = PathSpeeds()
+        self._sharing_link: Link | None = None  # The latest link whose sidecar accepts timings.
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
         # If a KV cache's tensors differ in cache group or layout, a load needs one transfer for each kind. This maps each such
@@ -179,7 +181,7 @@ class DirectReceiver:
             if self._paths.is_required or not self._paths.caches or not whole:
                 self._send(load, whole)
             else:
-                num_bytes = sum(each.num_slots * self._get_block_bytes(each) for each in whole)
+                num_bytes = self._count_missing_bytes(whole)
                 self._continue_survey(_Survey(load, plan, _name_peers(whole[0]), num_bytes), whole)
         else:
             self._stage(load, self._choosers[0].fall_back("a resharded hand-off is packed in host memory"))
@@ -244,6 +246,11 @@ class DirectReceiver:
 
     # --- Timing the paths ---
 
+    def borrow_timings(self, message: m.Timings) -> None:
+        self._sharing_link = self._outbox.link
+        for each in message.timings:
+            self._speeds.borrow(each.source, each.load_bytes, Trial(each.path, each.num_bytes), each.rate)
+
     def _continue_survey(self, survey: _Survey, whole: Sequence[Credit]) -> None:
         """Start a load's next trial, or else send its remaining blocks ``whole`` over the fastest path, and time that."""
         load = survey.load
@@ -262,7 +269,8 @@ class DirectReceiver:
                 return
             load.order = tuple(sorted(load.order, key=lambda path: path is not trial.path))
         if direct and is_timed(survey.num_bytes):
-            self._start_timer(load)
+            if is_representative(self._count_missing_bytes(whole), survey.num_bytes):
+                self._start_timer(load)
             load.on_end = partial(self._record_speed, survey, len(load.reports), load.on_end)
         if DevicePath.STAGED in survey.tried:
             whole = [_mark_after_trial(each) for each in whole]
@@ -305,6 +313,7 @@ class DirectReceiver:
             _, rate = measured
             num_bytes = min(survey.num_bytes, sum(report.bytes for report in part.reports))
             self._speeds.add_trial(survey.source, survey.num_bytes, Trial(path, num_bytes), rate)
+            survey.timings.append(m.Timing(survey.source, survey.num_bytes, path, num_bytes, rate))
         else:
             survey.failed.add(path)
         self._continue_survey(survey, _list_whole(survey.plan))
@@ -320,7 +329,13 @@ class DirectReceiver:
             if self._speeds.add(survey.source, survey.num_bytes, path, rate):
                 fields = logs.shown(path=path.value, source=survey.source, bytes=survey.num_bytes, rate=format_rate(rate))
                 log.info("switching to a faster path for loads of this size: %s", fields)
+            survey.timings.append(m.Timing(survey.source, survey.num_bytes, path, survey.num_bytes, rate))
+        if survey.tried and self._outbox.link is self._sharing_link:
+            self._outbox.post(m.Timings(tuple(survey.timings)))
         on_end(load)
+
+    def _count_missing_bytes(self, whole: Sequence[Credit]) -> int:
+        return sum(each.num_slots * self._get_block_bytes(each) for each in whole)
 
     def _get_block_bytes(self, credit: Credit) -> int:
         return self._paths.caches[credit.view].layout.block_bytes

@@ -6,7 +6,7 @@ own ranking.
 
 A trial is sized to lose a few times its path's latency, however long the prompt. The trials of a slow path thus stay small, and
 those of a fast one grow until they show its rate. Results are shared: until a source or size class has measured a path, it
-borrows another's result.
+borrows another's result, which may be that of another rank of the sidecar.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ DEFAULT_ORDER = (DevicePath.RDMA, DevicePath.NIXL, DevicePath.STAGED)
 _SIZE_CLASSES = (16 << 20, 64 << 20, 256 << 20)
 _MIN_TRIAL_BYTES = 2 << 20
 _MAX_TRIALS_PER_LOAD = 12
+_MIN_TIMED_SHARE = 1 / 2
 # A path takes the lead by being this much faster than the leader in this many loads in a row.
 _MIN_SPEEDUP = 1.25
 _NUM_WINS = 5
@@ -49,11 +50,22 @@ def is_timed(num_bytes: int) -> bool:
     return num_bytes >= _SIZE_CLASSES[0]
 
 
+def is_representative(num_bytes: int, load_bytes: int) -> bool:
+    """Return whether trials have left enough of a load to time. Latency makes a path seem slow with a short remainder."""
+    return num_bytes >= _MIN_TIMED_SHARE * load_bytes
+
+
 class Trial(NamedTuple):
     """The decision to send the next ``num_bytes`` of a load over ``path``."""
 
     path: DevicePath
     num_bytes: int
+
+
+class _Elsewhere(NamedTuple):
+    """Stands for ``source`` as other ranks have measured it."""
+
+    source: Hashable
 
 
 class _Samples:
@@ -189,7 +201,7 @@ class PathSpeeds:
             lost_share = samples.trial_seconds / load_seconds
             is_cheap = lost_share <= _DOUBT_SHARE
             is_borrowed = path not in ranking.samples
-            is_new = not any(path in each.samples for each in self._rankings[source].values())
+            is_new = not self._list_samples(source, path)
             if is_new and is_cheap and 2 * samples.recent_rate >= best_rate:
                 # This source may differ from the others, as by its NVLink domain. The path may thus be far slower, so risk less.
                 return Trial(path, max(_MIN_TRIAL_BYTES, _size_trial(samples, math.inf, load_bytes) // 2))
@@ -222,6 +234,11 @@ class PathSpeeds:
 
     def forget(self, source: Hashable) -> None:
         self._rankings.pop(source, None)
+        self._rankings.pop(_Elsewhere(source), None)
+
+    def borrow(self, source: Hashable, load_bytes: int, sent: Trial, rate: float) -> None:
+        """Record another rank's transfer. It counts only until this rank has timed the path, because their links may differ."""
+        self.add_trial(_Elsewhere(source), load_bytes, sent, rate)
 
     def add_trial(self, source: Hashable, load_bytes: int, sent: Trial, rate: float) -> None:
         """Record the bytes per second at which a path has carried a part of a load."""
@@ -248,15 +265,18 @@ class PathSpeeds:
         return by_size.setdefault(bisect_right(_SIZE_CLASSES, load_bytes), _Ranking())
 
     def _find_samples(self, source: Hashable, load_bytes: int, paths: Collection[DevicePath]) -> dict[DevicePath, _Samples]:
-        """Return each path's samples from the nearest size class, and from another source if this one has none."""
+        """Return each path's samples from the nearest size class, and else from another rank or source."""
         size = bisect_right(_SIZE_CLASSES, load_bytes)
-        rankings = self._rankings.get(source, {})
         found = {}
         for path in paths:
-            own = {each: ranking.samples[path] for each, ranking in rankings.items() if path in ranking.samples}
-            if by_size := own or self._shared[path]:
+            by_size = self._list_samples(source, path) or self._list_samples(_Elsewhere(source), path) or self._shared[path]
+            if by_size:
                 found[path] = by_size[min(by_size, key=lambda each: abs(each - size))]
         return found
+
+    def _list_samples(self, source: Hashable, path: DevicePath) -> dict[int, _Samples]:
+        rankings = self._rankings.get(source, {})
+        return {size: ranking.samples[path] for size, ranking in rankings.items() if path in ranking.samples}
 
 
 def _size_trial(samples: _Samples, best_rate: float, load_bytes: int) -> int:

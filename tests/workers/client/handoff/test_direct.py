@@ -432,6 +432,7 @@ def test_fork_does_not_disturb_nixl_and_exit_does_not_wait_for_a_stalled_read(ri
 )
 def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(hosts, old_side, release, tmp_path, monkeypatch):
     timed = []
+    borrowed = []
     add_trial = speeds.PathSpeeds.add_trial
 
     def record(self, source, load_bytes, sent, rate):
@@ -439,6 +440,8 @@ def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(host
         add_trial(self, source, load_bytes, sent, rate)
 
     monkeypatch.setattr(speeds.PathSpeeds, "add_trial", record)
+    monkeypatch.setattr(speeds.PathSpeeds, "borrow", lambda self, _, __, sent, rate: borrowed.append((self, sent.path)))
+    monkeypatch.setattr(speeds, "_MIN_TIMED_SHARE", 0)
     monkeypatch.setattr(speeds, "_MIN_TRIAL_BYTES", 1)
     monkeypatch.setattr(speeds, "_SIZE_CLASSES", (1,))
     with ExitStack() as stack:
@@ -448,11 +451,16 @@ def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(host
             monkeypatch.setattr(hosts, old_side, old)
         rig = Rig(hosts, stack)
         address = rig.add_source(device_path="auto")
+        rig.add_receiver("auto")
         cache, target = rig.add_receiver("auto")
         for _ in range(4):
             target[:] = 0
             reports = rig.hand_off(address, cache)
             assert sum(report.bytes for report in reports) == SOURCE.nbytes
             assert np.array_equal(target, SOURCE)
+        if old_side != "ours":
+            wait_until(lambda: len(borrowed) >= 2)
+            assert [path for _, path in borrowed[:2]] == [DevicePath.NIXL, DevicePath.STAGED]
+            assert len({rank for rank, _ in borrowed}) == 1  # Only the idle receiver gets them.
     assert timed[:2] == [(DevicePath.NIXL, 24), (DevicePath.STAGED, 24)]
     assert [divisor for _, divisor in timed].count(1) == 4

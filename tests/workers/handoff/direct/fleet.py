@@ -20,13 +20,15 @@ LATENCIES = {RDMA: 0.0002, NIXL: 0.0005, STAGED: 0.0004}
 REQUEST_SECONDS = 0.0003
 
 
-def run_load(rank, source, load_bytes, usable, name, time_transfer):
+def run_load(rank, source, load_bytes, usable, name, time_transfer, neighbors=()):
     """Send a load as a receiver does. Return the path of its last part, and whether that has taken the lead."""
     num_left = load_bytes
+    timings = []
     if hasattr(rank, "choose_trial"):
         tried = []
         while (trial := rank.choose_trial(source, load_bytes, usable, name, tried)) and trial.num_bytes < num_left:
-            rank.add_trial(source, load_bytes, trial, trial.num_bytes / time_transfer(*trial))
+            timings.append((trial, trial.num_bytes / time_transfer(*trial)))
+            rank.add_trial(source, load_bytes, *timings[-1])
             tried.append(trial.path)
             num_left -= trial.num_bytes
         order = [trial.path] if trial else rank.choose_order(source, load_bytes, usable)
@@ -34,7 +36,13 @@ def run_load(rank, source, load_bytes, usable, name, time_transfer):
         order = rank.choose_order(source, load_bytes, usable, name)
     path = next(path for path in order if path in usable)
     rate = num_left / time_transfer(path, num_left)
-    return path, speeds.is_timed(load_bytes) and rank.add(source, load_bytes, path, rate)
+    is_timed = speeds.is_representative(num_left, load_bytes) if timings else speeds.is_timed(load_bytes)
+    if timings and is_timed:
+        timings.append((speeds.Trial(path, load_bytes), rate))
+    for neighbor in neighbors:
+        for timing in timings:
+            neighbor.borrow(source, load_bytes, *timing)
+    return path, is_timed and rank.add(source, load_bytes, path, rate)
 
 
 class Times(NamedTuple):
@@ -43,9 +51,10 @@ class Times(NamedTuple):
 
 
 class Fleet:
-    """Other traffic makes a load up to ``noise`` times as slow."""
+    """Other traffic makes a load up to ``noise`` times as slow. ``num_replicas`` instances share each sidecar."""
 
-    def __init__(self, seed, num_ranks=32, num_sources=8, tp_size=1, noise=1.3, latencies=LATENCIES):
+    def __init__(self, seed, num_ranks=32, num_sources=8, tp_size=1, noise=1.3, latencies=LATENCIES, num_replicas=1):
+        self._num_replicas = num_replicas
         self._random = Random(seed)
         self._num_instances = num_ranks // tp_size
         self._num_sources = num_sources
@@ -63,12 +72,12 @@ class Fleet:
             instance = random.randrange(self._num_instances)
             source = random.randrange(self._num_sources)
             load = source, random.choice(sizes), kinds[source % len(kinds)], str(random.random())
-            times = [self._load(self._ranks[instance, rank], *load) for rank in range(self._tp_size)]
+            times = [self._load(instance, rank, *load) for rank in range(self._tp_size)]
             taken += max(each.taken for each in times)
             best += max(each.best for each in times)
         return taken / best - 1
 
-    def _load(self, rank, source, load_bytes, rates, name):
+    def _load(self, instance, rank, source, load_bytes, rates, name):
         slowdown = self._random.uniform(1, self._noise)
         parts = []
 
@@ -80,7 +89,9 @@ class Fleet:
             parts.append(find_seconds(path, num_bytes) + jitter)
             return parts[-1]
 
-        run_load(rank, source, load_bytes, rates, name, time_transfer)
+        first = instance - instance % self._num_replicas
+        neighbors = [self._ranks[other, rank] for other in range(first, first + self._num_replicas) if other != instance]
+        run_load(self._ranks[instance, rank], source, load_bytes, rates, name, time_transfer, neighbors)
         mean_jitter = (self._noise - 1) / 2
         best = min(find_seconds(path, load_bytes) + self._latencies[path] * mean_jitter for path in rates)
         return Times(sum(parts) + len(parts) * REQUEST_SECONDS, best + REQUEST_SECONDS)
@@ -108,9 +119,19 @@ SIZES = {
     "65 MB": [LONG // 50],
 }
 
-if __name__ == "__main__":
-    print("Time added to the first 1,000 loads of 32 ranks from 8 sources, by bytes per load")
+
+def print_costs(num_replicas):
+    print(f"Time added to the first 1,000 loads of 32 ranks ({num_replicas} per sidecar) from 8 sources, by bytes per load")
     print("GB/s".ljust(30), *(name.rjust(9) for name in SIZES))
     for title, kinds in (ONE_FAST_PATH | OTHERS).items():
-        costs = [mean(Fleet(seed).measure_excess(kinds, sizes) for seed in range(3)) for sizes in SIZES.values()]
+        costs = []
+        for sizes in SIZES.values():
+            fleets = [Fleet(seed, num_replicas=num_replicas) for seed in range(3)]
+            costs.append(mean(fleet.measure_excess(kinds, sizes) for fleet in fleets))
         print(title.ljust(30), *(f"{cost:9.1%}" for cost in costs))
+
+
+if __name__ == "__main__":
+    print_costs(1)
+    if hasattr(speeds.PathSpeeds, "borrow"):
+        print_costs(8)

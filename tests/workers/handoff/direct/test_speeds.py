@@ -7,7 +7,7 @@ import pytest
 from kvferry.handoff import HandoffReport
 from kvferry.types import Path
 from kvferry.workers.handoff.direct.choice import PathChooser
-from kvferry.workers.handoff.direct.speeds import DEFAULT_ORDER, PathSpeeds
+from kvferry.workers.handoff.direct.speeds import DEFAULT_ORDER, PathSpeeds, Trial
 from kvferry.workers.handoff.direct.timing import LoadTimer
 from tests.workers.handoff.direct.fleet import LONG, NIXL, ONE_FAST_PATH, RDMA, SLOW, STAGED, Fleet, run_load
 
@@ -61,6 +61,25 @@ def test_trials_cost_a_small_share_of_the_transfer_time(seed):
 @pytest.mark.parametrize("tp_size", [1, 8])
 def test_trials_add_little_to_a_fleets_first_long_loads(kinds, tp_size):
     assert Fleet(0, tp_size=tp_size).measure_excess(kinds, [LONG]) < 0.02
+
+
+@pytest.mark.parametrize("rates", [{RDMA: SLOW, NIXL: 45, STAGED: SLOW}, {RDMA: 45, NIXL: 40, STAGED: 16}])
+def test_replicas_of_a_sidecar_share_the_cost_of_trials(rates):
+    assert Fleet(0, num_ranks=8, num_replicas=8).measure_excess([rates], [LONG // 5], 250) < 0.015
+
+
+def test_rank_finds_its_own_fastest_path_although_its_neighbor_keeps_reporting_another():
+    rank = Rank()
+    for _ in range(20):
+        for path, rate in {RDMA: 45, NIXL: 5, STAGED: 16}.items():
+            rank.speeds.borrow("a", LARGE, Trial(path, 2 << 20), rate)
+        paths = rank.load(NVLINK, 20)
+    assert paths.count(NIXL) >= 19
+
+
+@pytest.mark.parametrize("seed", [0, 2])
+def test_short_remainder_after_trials_does_not_make_the_fastest_path_seem_slow(seed):
+    assert Fleet(seed, num_ranks=8, num_replicas=8).measure_excess([NVLINK], [LONG // 50], 250) < 0.1
 
 
 def test_source_that_differs_from_the_others_gets_no_long_load_on_their_path():
