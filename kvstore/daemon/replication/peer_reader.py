@@ -310,5 +310,6 @@ class PeerReader:
     def _start_cooldown(self, target: NodeAddress | str, error: KvferryError) -> None:
         """Skip a failed peer or the directory for a while, so that later requests do not wait for it."""
         self._node.reads.failed(error.reason)
+        if target not in self._cooldowns:
+            log.warning("pausing remote reads after a failure: %s", shown(of=target, seconds=_COOLDOWN_SECONDS, error=error))
         self._cooldowns[target] = self._clock.now() + _COOLDOWN_SECONDS
-        log.warning("pausing remote reads after a failure: %s", shown(of=target, seconds=_COOLDOWN_SECONDS, error=error))

@@ -17,6 +17,7 @@ from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.replication.copying import name_copy
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader, compute_timeout
+from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.value_batches import FindValues
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -27,6 +28,8 @@ log = logging.getLogger(__name__)
 
 # One transfer has at most this size, so that it meets its timeout on a busy link. The restorer reads larger values.
 _MAX_BYTES = 16 << 20
+# The peer has just responded, so a transfer that takes long is probably on a full link. Starting over would only add to the load.
+_TRANSFER_SECONDS = RESTORE_SECONDS - 1.0
 
 
 class ValueReader:
@@ -65,7 +68,7 @@ class ValueReader:
             return
         request = name_copy("values", node, next(self._numbers))
         owner = decode_owner(request)
-        seconds = compute_timeout(len(keys) * layout.block_bytes)
+        seconds = _TRANSFER_SECONDS
         grant = node.open_grant(OpenGrant(request, len(keys) * layout.block_tokens, (), seconds, namespace), counts=False)
         try:
             ticket = Ticket(grant, node.address, node.endpoint, layout, store.fingerprint)

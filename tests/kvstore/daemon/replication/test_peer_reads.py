@@ -212,6 +212,25 @@ async def test_another_replica_is_read_if_one_does_not_respond(tmp_path: FilePat
         assert len([record for record in caplog.records if "pausing remote reads" in record.message]) == 1
 
 
+async def test_reads_that_fail_together_log_one_warning(tmp_path, monkeypatch, caplog):
+    arrived = asyncio.Barrier(2)
+
+    async def fail_together(*_):
+        await arrived.wait()
+        raise PeerUnavailableError("the link is down")
+
+    monkeypatch.setattr(ReadServer, "lend", fail_together)
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)),
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        PLACES.append(Replica(there.node.address, 4))
+        await asyncio.gather(worker.acquire(OwnerId("a"), 4, KEYS[:4]), worker.acquire(OwnerId("b"), 4, KEYS[8:12]))
+        assert (await here.status()).reads == (ReadCount("peer_unavailable", None, 2, 0),)
+        assert caplog.text.count("pausing remote reads") == 1
+
+
 async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """However long its blocks might take by themselves."""
     hanging = asyncio.Event()

@@ -108,6 +108,9 @@ def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, conn
 
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._SLOWEST_BYTES_PER_SECOND", 100.0)
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader.compute_timeout", lambda _: 30.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader._TRANSFER_SECONDS", 30.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LOCATE_SECONDS", 30.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._MAX_SECONDS", 30.0)
     if failing:
         monkeypatch.setattr(*failing, refuse)
     sidecar = join("b")
@@ -123,6 +126,21 @@ def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, conn
     assert num_reads - 1 == (11 if failing else 1)
     reader.delete_value(keys[0])  # Each value has a chain of its own, so the others stay.
     assert reader.delete_values(keys) == [False] + [True] * 5
+
+
+def test_batch_is_read_from_a_responsive_peer_whose_link_is_full(join, connect, monkeypatch):
+    lend = ReadServer.lend
+
+    async def lend_slowly(server, request, seconds):
+        if seconds < 1.5:
+            raise errors.DeadlineExceededError("the transfer needs 1.5 s")
+        return await lend(server, request, seconds)
+
+    monkeypatch.setattr(ReadServer, "lend", lend_slowly)
+    writer = connect(None, join("a"), **SMALL)
+    reader = connect(None, join("b"), **SMALL)
+    writer.put_values(["first", "second"], [OLD, NEW])
+    wait_until(lambda: reader.get_values(["first", "second"]) == [OLD, NEW])
 
 
 def test_replacing_or_deleting_a_key_also_updates_its_copy_on_another_sidecar(join, connect):
