@@ -119,8 +119,11 @@ class _Contest:
                 instances.hand_off(tables, Dispatch.SEQUENTIAL)
         for size in {max(cases), min(cases)}:
             self._run_libraries(size, self._create_case(size))
-        for _, (size, case) in itertools.product(range(self._config.rounds), cases.items()):
-            for dispatch, (contender, instances) in itertools.product(Dispatch, self._instances.items()):
+        contenders = list(self._instances.items())
+        for number, (size, case) in itertools.product(range(self._config.rounds), cases.items()):
+            first = number % len(contenders)  # The first to run after a change of size can be slower, so they take turns.
+            rotated = contenders[first:] + contenders[:first]
+            for dispatch, (contender, instances) in itertools.product(Dispatch, rotated):
                 num_handoffs = size_batch(self._model, size) if dispatch is Dispatch.SEQUENTIAL else 1
                 with instances.pools.transferring(size, num_handoffs) as batch:
                     case.handoffs[contender, dispatch].append(instances.measure(batch, dispatch))
