@@ -106,7 +106,9 @@ class Rates:
         known.rate = (recent_bytes + in_flight.get(peer, 0)) / recent_seconds
         has_evidence = recent_seconds >= _MIN_EVIDENCE_SECONDS or len(known.samples) == _NUM_RECENT
         self._best_of_one = max(self._best_of_one, proven_rate)
-        self._best = max(self._best, proven_rate, self._measure_before(start))
+        self._best = max(self._best, proven_rate)
+        if in_flight or start < last_end:  # A transfer that ran alone has already shown the link's rate.
+            self._best = max(self._best, self._measure_before(start))
         self._capacity = max(self._best, self._previous_best if has_evidence else self._capacity)
         is_slow = known.rate < _SLOW * self._capacity / (len(in_flight) + 1)
         if has_evidence and (is_slow or self._has_room()):

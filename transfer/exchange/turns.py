@@ -165,7 +165,8 @@ class Turns(Generic[T]):
 
     def measure(self, peer: Hashable, num_bytes: int, seconds: float, now: float) -> None:
         """Learn from a part that has just been delivered. A small and quick one shows only the latency."""
-        is_telling = num_bytes >= _MIN_BACKLOG * _MIN_PART_BYTES or seconds >= _PART_SECONDS
+        min_bytes = _MIN_PART_BYTES * (_MIN_BACKLOG if self._active else 1)
+        is_telling = num_bytes >= min_bytes or seconds >= _PART_SECONDS
         if is_telling and num_bytes > 0 and -math.inf < now - seconds < now:
             in_flight: dict[Hashable, int] = {}
             for turn in self._active:

@@ -101,7 +101,7 @@ def test_handoffs_with_a_silent_peer_do_not_time_out_one_after_another():
 
 def test_burst_of_a_rate_limiter_is_not_taken_for_the_capacity():
     turns = Turns()
-    turns.measure("peer", 600_000, 0.001, 1)
+    turns.measure("peer", 1 << 20, 0.001, 1)
     assert turns.choose_part_bytes("peer") == Turns().choose_part_bytes("peer")
 
 
