@@ -49,7 +49,7 @@ FINDERS = {
     "failure_waits_for_the_hold": ("direct_with_frozen_processes", 1),
     "end_of_export_is_not_awaited": ("direct_with_frozen_processes", 16),
     "no_cap_on_holds": ("direct_holds_at_their_cap", 0),
-    "rdma_confirmation_ignores_the_mark": ("direct_preempted_while_read", 260),
+    "rdma_confirmation_ignores_the_mark": ("direct_preempted_while_read", 264),
     "nixl_confirmation_ignores_the_mark": ("direct_preempted_while_read", 35),
     "pattern_is_not_compared": ("direct_path_is_broken", 2),
     "no_probe": ("direct_path_is_broken", 3),
