@@ -51,9 +51,13 @@ class MooncakeClient(Client):
 
     def read(self, key: str) -> bytes | None:
         """Return a value, and lease it."""
-        value = self.get_value(key)
-        self._lease(self._hash_heads([key]), [value])
-        return value
+        return self.read_batch([key])[0]
+
+    def read_batch(self, keys: Keys) -> list[bytes | None]:
+        """Return each value, and lease it."""
+        values = self.get_values(keys)
+        self._lease(self._hash_heads(keys), values)
+        return values
 
     def read_into(self, keys: Keys, outs: Sequence[Parts], fits: Callable[[int, int], bool]) -> list[int | None]:
         """Return the result of :meth:`Values.get_parts`, and lease the values."""

@@ -101,6 +101,19 @@ class MooncakeDistributedStore:
         """Store a bytes-like value. If the key already has one, that stays and the call succeeds."""
         return self._call(lambda client: self._add(client, [key], [[as_buffer(value, "value")]])[0])
 
+    def put_batch(self, keys: Sequence[str], values: Sequence[object], config: object = None) -> int:
+        """Do :meth:`put` for each key, and return the first error. If a value is empty, nothing is stored."""
+
+        def put(client: MooncakeClient) -> int:
+            _require_buffers(keys, len(values))
+            parts = [[as_buffer(value, "values")] for value in values]
+            if not all(map(count_bytes, parts)):
+                raise InvalidRequestError("a value of the batch is empty")
+            codes = self._add(client, keys, parts)
+            return next((code for code in codes if code != _OK), _OK)
+
+        return self._call(put)
+
     def put_from(self, key: str, buffer_ptr: int, size: int, config: object = None) -> int:
         return self.batch_put_from([key], [buffer_ptr], [size])[0] if size else _OK
 
@@ -127,6 +140,15 @@ class MooncakeDistributedStore:
     def get(self, key: str) -> bytes:
         """Return the value, or no bytes after a miss or an error."""
         return value if isinstance(value := self._call(lambda client: client.read(key)), bytes) else b""
+
+    def get_batch(self, keys: Sequence[str]) -> list[bytes]:
+        """Do :meth:`get` for each key. Like Mooncake, this returns one empty value if there are no keys."""
+        if not keys:
+            return [b""]
+        values = self._call(lambda client: client.read_batch(keys))
+        if isinstance(values, int):
+            return [b""] * len(keys)
+        return [value or b"" for value in values]
 
     def get_into(self, key: str, buffer_ptr: int, size: int) -> int:
         return self.batch_get_into([key], [buffer_ptr], [size])[0]

@@ -50,7 +50,13 @@ def generate(seed, num_calls=60):
         key = draw.choice(KEYS)
         return key, Pointer(draw.randrange(NUM_SLOTS) * SLOT_BYTES), draw.choice(SIZES) if puts else choose_size(key)
 
+    def make_values():
+        keys, pointers, sizes = make_batch(puts=True, is_split=False)
+        return keys, [draw.randbytes(size) for size in sizes[: len(pointers)]]
+
     makers = {
+        "put_batch": make_values,
+        "get_batch": lambda: (draw.sample(KEYS, draw.randrange(5)),),
         "put": lambda: (draw.choice(KEYS), draw.randbytes(draw.choice(SIZES))),
         "put_from": lambda: make_single(puts=True),
         "get_into": lambda: make_single(puts=False),
@@ -113,6 +119,11 @@ class Model:
     def put(self, key, value):
         return self._put_batch([key], [value])[0]
 
+    def put_batch(self, keys, values):
+        if len(keys) != len(values) or not all(values):
+            return INVALID
+        return min(self._put_batch(keys, values), default=0)
+
     def put_from(self, key, pointer, size):
         return self.put(key, ctypes.string_at(pointer, size)) if size else 0
 
@@ -132,6 +143,9 @@ class Model:
         if key in self._values:
             self._leased.add(key)
         return self._values.get(key, b"")
+
+    def get_batch(self, keys):
+        return [self.get(key) for key in keys] or [b""]
 
     def get_size(self, key):
         return len(self.get(key)) or NOT_FOUND

@@ -93,6 +93,8 @@ def test_oversized_value_fails_without_failing_the_rest_of_its_batch_put(open_mo
     data = np.ones(2 << 20, np.uint8)
     assert store.batch_put_from(["a", "large", "b"], [data.ctypes.data] * 3, [5, data.nbytes, 5]) == [0, -200, 0]
     assert store.batch_is_exist(["a", "large", "b"]) == [1, 0, 1]
+    assert store.put_batch(["c", "large", "d"], [b"first", data, b"last"]) == -200
+    assert store.get_batch(["c", "large", "d", "c"]) == [b"first", b"", b"last", b"first"]
 
 
 def test_concurrent_puts_leave_one_whole_value(open_mooncake, start_sidecar):
