@@ -225,7 +225,7 @@ class Cluster:
             max_tokens = self.registry.max_tokens(demand.model)
             if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
                 raise ContextLengthError(
-                    f"prompt: needs KV blocks for {demand.num_tokens} tokens, which exceeds the pool capacity of every pair",
+                    f"prompt: needs KV blocks for {demand.num_tokens} tokens, which exceeds the KV capacity of every pair",
                     hint="Shorten the prompt, or start sidecars with a larger --pool-bytes.",
                     field="prompt",
                 )

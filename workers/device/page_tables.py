@@ -37,7 +37,7 @@ class PageTableBudget:
     def explain(self, nbytes: int) -> str:
         """Return why ``nbytes`` of host memory cannot all be pinned, and what to change."""
         table_bytes = nbytes // _HOST_BYTES_PER_TABLE_BYTE
-        advice = "Use a smaller pool"
+        advice = "Use a smaller staging pool or store"
         if self.total:
             percent = math.floor(100 * (self.usable + _BASE_BYTES - table_bytes) / self.total)
             advice = f"Set --gpu-memory-utilization to {percent / 100:.2f}, or lower --store-bytes"

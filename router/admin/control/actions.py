@@ -221,7 +221,7 @@ def _require_all_ranks(match: Match) -> None:
         raise ConfigError(
             f"the key does not identify the prefix on every rank of {match.member.name}",
             why="each rank has its own keys, which are linked when a request uses the prefix there",
-            hint="Give the text or token IDs instead, or select one pool.",
+            hint="Give the text or token IDs instead, or select one block pool.",
         )
 
 
