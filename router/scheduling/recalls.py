@@ -75,7 +75,7 @@ class Recalls:
         """Return the flights in an engine's queue, the last first. The engine says only how many there are."""
         known = self._flights.get(source, {})
         flights = [each for each in reversed(known) if each.host is source]
-        flights.sort(key=lambda each: _get_arrival(each) - each.is_mirrored * _MIRROR_SECONDS, reverse=True)
+        flights.sort(key=_estimate_queued_at, reverse=True)
         adapters = list(source.backlog.adapters)
         num_slots = min(len(adapters), source.batch.max_adapters * source.num_ranks)
         without_slot = set(adapters[int(num_slots) :])
@@ -132,6 +132,14 @@ def _get_arrival(flight: Flight) -> float:
     if flight.is_prefilled:
         return flight.times[Progress.PREFILL_DONE] + flight.prediction.transfer
     return flight.times[Progress.DISPATCHED]
+
+
+def _estimate_queued_at(flight: Flight) -> float:
+    """Return when a request took its place in its host's queue. A decode request is usually sent when its prefill starts."""
+    queued_at = flight.times[Progress.DISPATCHED]
+    if flight.is_prefilled:
+        queued_at = max(queued_at, flight.times[Progress.PREFILL_DONE] - flight.prediction.plan.compute)
+    return queued_at - _MIRROR_SECONDS if flight.is_mirrored else queued_at
 
 
 def _is_unclaimed(flight: Flight, now: float) -> bool:
