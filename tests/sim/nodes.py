@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path as FilePath
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
@@ -200,7 +201,8 @@ class Host:
             engine = Engine(
                 address, layout, ways, place.paths, place.machine, self._clock, self._chance, partial(run_link, process), checks
             )
-            return PoolGeneration(cast("Regions", port), store, engine, cast("Receiver", port))
+            regions = SimpleNamespace(memory=lambda _: port.memory, close=port.close)
+            return PoolGeneration(cast("Regions", regions), store, engine, cast("Receiver", port))
 
         node = self.node = CachePool(
             address, endpoint, place.layout.pool_bytes, self._clock, new_generation, lambda bells: self._listen(process, bells)
