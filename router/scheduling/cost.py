@@ -34,7 +34,7 @@ _WIRE_WEIGHT = 3.0
 _ADAPTER_WEIGHT = 0.3
 # An instance is underused if it has been busy for less than this part of the time of the one that caches the prefix.
 _UNDERUSED = 0.6
-# No request waits longer than this so that an idle instance stays free for later prompts.
+# No request waits longer than this so that an idle instance stays free for later prompts, or keeps its cached prefixes.
 _MAX_IDLE_SECONDS = 3.0
 # The part of its TTFT that a request saves where its prefix was prefetched. An equal hit elsewhere may be on disk.
 _PREFETCH_CREDIT = 0.1
@@ -172,12 +172,14 @@ class Pricing:
             copied_seconds = (self._prefill_hit - own_hit) * forecast.profile.prefill_reuse.value * self._cold_seconds
             copy = (_MIN_COPY_WEIGHT + _COPY_WEIGHT * self._load.busy_share**3) * copied_seconds
             if plan.queue <= 0 and self._holder.backlog.busy_until > forecast.now:
-                extra_seconds = max(0.0, plan.compute - forecast.plan_prefill(self._holder).compute)
+                at_holder = forecast.plan_prefill(self._holder)
+                extra_seconds = max(0.0, plan.compute - at_holder.compute)
                 others_cost = copy + compute_weight * extra_seconds + _WIRE_WEIGHT * plan.fetch
                 if self._is_worth_spreading(record, copied_seconds):
                     spreading = -(others_cost + extra_seconds + plan.fetch)
-                elif not record.load and record.instance.role is Role.BOTH:  # A longer wait would only end in a recall.
-                    spreading = min(0.0, MIN_RECALL_SECONDS - others_cost)
+                elif not record.load and record.instance.role.decodes:
+                    would_be_recalled = record.duty and plan.seconds + MIN_RECALL_SECONDS < at_holder.seconds
+                    spreading = -others_cost if would_be_recalled else min(0.0, _MAX_IDLE_SECONDS - copy)
         terms = self._prefills[plan] = stall, compute_weight * seconds, copy, spreading
         return terms
 
