@@ -53,7 +53,11 @@ def exceeds_slow_start(record: Record, profile: Profile, now: float) -> bool:
 
     The first predictions can be ten times too low, and no tenant can overtake a burst that has reached the engine.
     """
-    if profile.num_requests >= _MAX_SLOW_START_REQUESTS or record.backlog.times_prefills(now):
+    if profile.num_requests >= _MAX_SLOW_START_REQUESTS:
+        return False
+    # An engine's own timings end it, unless they cover only a few short prompts.
+    num_timed_tokens = sum(steps.num_prompt_tokens for steps in record.backlog.reported_steps.values())
+    if record.backlog.times_prefills(now) and num_timed_tokens >= profile.chunk_tokens:
         return False
     max_prefills = (_MIN_LOAD * record.num_ranks) << profile.prefill.num_samples
     return record.backlog.num_prefills >= max_prefills

@@ -65,8 +65,15 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
 
 @pytest.mark.parametrize(
     "seed",
-    [500555, 500557, 601034, 600680, 740254461],
-    ids=["cached samples", "queue behind a prefill", "late hand-off", "busy receiver", "early decode request"],
+    [500555, 500557, 601034, 600680, 740254461, 59667419],
+    ids=[
+        "cached samples",
+        "queue behind a prefill",
+        "late hand-off",
+        "busy receiver",
+        "early decode request",
+        "one short timing",
+    ],
 )
 def test_estimates_are_not_misled_by(seed):
     assert "VIOLATION" not in simulate(f"--seed={seed}")
