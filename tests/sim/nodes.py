@@ -201,7 +201,7 @@ class Host:
             engine = Engine(
                 address, layout, ways, place.paths, place.machine, self._clock, self._chance, partial(run_link, process), checks
             )
-            regions = SimpleNamespace(memory=lambda _: port.memory, close=port.close)
+            regions = SimpleNamespace(memory=lambda _: port.memory, rails=port.rails, close=port.close)
             return PoolGeneration(cast("Regions", regions), store, engine, cast("Receiver", port))
 
         node = self.node = CachePool(
