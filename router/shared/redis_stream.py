@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
-from kvferry.router.shared.streams import FLIGHTS_KEY, PROMPTS_KEY
+from kvferry.router.shared.stream_keys import FLIGHTS_KEY, PROMPTS_KEY
 
 _MAX_ENTRIES = 10_000
 _MAX_AGE_SECONDS = 600

@@ -9,9 +9,7 @@ from typing import Protocol
 from kvferry.clock import Clock
 from kvferry.errors import KvferryError
 from kvferry.router.shared.faults import DirectoryFaults
-
-FLIGHTS_KEY = "{kvferry}:routers:flights"
-PROMPTS_KEY = "{kvferry}:routers:prompts"
+from kvferry.router.shared.stream_keys import FLIGHTS_KEY
 
 # A burst is sent almost at once. Under steady load, batches get larger instead of more frequent.
 _MAX_BATCHES_PER_SECOND = 50

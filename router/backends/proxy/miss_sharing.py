@@ -21,7 +21,8 @@ from kvferry.router import native
 from kvferry.router.misses.history import Note, PromptHistory
 from kvferry.router.shared.cipher import Cipher
 from kvferry.router.shared.state import DAY, SharedState
-from kvferry.router.shared.streams import PROMPTS_KEY, Pump, Stream, open_stream
+from kvferry.router.shared.stream_keys import PROMPTS_KEY
+from kvferry.router.shared.streams import Pump, Stream, open_stream
 
 _MAX_STREAM_BYTES = 16 << 20
 _MAX_BATCHES = 10_000
