@@ -47,7 +47,7 @@ class QueueingEngine(StreamingEngine):
 @pytest.mark.parametrize("streams", [True, False])
 @pytest.mark.parametrize("path", PATHS)
 async def test_waiting_request_is_aborted_and_served_by_the_idle_instance(monkeypatch, path, streams):
-    monkeypatch.setattr("kvferry.router.scheduling.recalls._MIN_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.scheduling.recalls.MIN_RECALL_SECONDS", 0.05)
     seen = {}
     async with fake_pool([QueueingEngine({}), QueueingEngine({})], [{"seen": seen}] * 2) as pool:
         await eventually(lambda: "-" not in pool.read_duties(), "both are in the pool")
