@@ -27,7 +27,7 @@ from kvferry.workers.device.slots import SlotTable
 from kvferry.workers.handoff.credits import BlockCredits, Credit
 from kvferry.workers.handoff.direct.choice import Choice, PathChooser
 from kvferry.workers.handoff.direct.pattern import Pattern
-from kvferry.workers.handoff.direct.receiver import DirectReceiver
+from kvferry.workers.handoff.direct.transfers import DirectTransfers
 from kvferry.workers.handoff.memory import StagedMemory
 from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
@@ -199,7 +199,7 @@ def offset_ignores_earlier_credits(original, credit):
 _AT_ONCE = mock.Mock(events=[])
 
 
-@_replaces(DirectReceiver, "_hold", "(NIXL read|RDMA write) writes blocks .* whose load has ended")
+@_replaces(DirectTransfers, "_hold", "(NIXL read|RDMA write) writes blocks .* whose load has ended")
 def no_hold(_, receiver, attempt):
     if receiver._attempts.get(attempt.load) is attempt:
         receiver._end(attempt)
@@ -210,7 +210,7 @@ def scheduler_frees_held_blocks(*_):
     return []
 
 
-@_replaces(DirectReceiver, "_hold", "failure .* was not reported")
+@_replaces(DirectTransfers, "_hold", "failure .* was not reported")
 def failure_waits_for_the_hold(*_):
     pass
 
@@ -241,16 +241,16 @@ def pattern_is_not_compared(original, pattern, block, after):
     return original(pattern, block, after)[0], lambda: 0
 
 
-@_replaces(DirectReceiver, "_route", "wrong KV")
+@_replaces(DirectTransfers, "_route", "wrong KV")
 def no_probe(original, receiver, load, credit, peers, *arguments):
     """Trust a path at once, with the tokens that a probe would have returned."""
     engines = receiver._paths.copier.rank.world.engines
     tokens = tuple(engines[address.partition(":")[0]].ranks[rank].direct._token for address, _, rank, _ in peers)
-    receiver._choosers[0].trust(peers, DevicePath.RDMA, tokens)
+    receiver.choosers[0].trust(peers, DevicePath.RDMA, tokens)
     original(receiver, load, credit, peers, *arguments)
 
 
-@_replaces(DirectReceiver, "_route", "a kernel still uses")
+@_replaces(DirectTransfers, "_route", "a kernel still uses")
 def no_wait_for_the_last_use(original, receiver, load, *arguments):
     load.after = _AT_ONCE
     original(receiver, load, *arguments)

@@ -164,13 +164,13 @@ class Rank:
 
     def list_leaks(self):
         sender = self.engine.sender
-        direct = self.direct and self.engine.receiver
-        receiver = direct._staged if direct else self.engine.receiver
+        direct = self.direct and self.engine.receiver._transfers
+        receiver = self.engine.receiver._staged if direct else self.engine.receiver
         found = {
             "offers": sender.offers,
             "loads": self.loading or receiver._loads or receiver._fills or receiver._watches,
             "direct loads": direct and (direct._attempts or direct._fills),
-            "exposed blocks": direct and (direct._choosers[0]._num_exposed or direct._choosers[0]._held),
+            "exposed blocks": direct and (direct.choosers[0]._num_exposed or direct.choosers[0]._held),
             "slots": self.is_staged and (self.memory.slots.purposes or self.memory.slots._waiting),
         }
         return [f"{self.name} has {what}" for what, left in found.items() if left]

@@ -31,7 +31,7 @@ from kvferry.types import DevicePath
 from kvferry.workers.handoff import link
 from kvferry.workers.handoff import receiver as staged_receiver
 from kvferry.workers.handoff.direct import paths, speeds
-from kvferry.workers.handoff.direct.receiver import DirectReceiver
+from kvferry.workers.handoff.direct.transfers import DirectTransfers
 from kvferry.workers.vllm.handoff import loads
 from kvferry.workers.vllm.handoff.params import Source
 from tests.sim import data_net
@@ -411,12 +411,12 @@ class World:
 
             return call
 
-        def abort(receiver, load, error, original=DirectReceiver.abort):
+        def abort(receiver, load, error, original=DirectTransfers.abort):
             if load in receiver._attempts and load.error is None:
                 expect_report(receiver._paths.copier.rank, load)
             original(receiver, load, error)
 
-        def post_holds(receiver, original=DirectReceiver._post_holds):
+        def post_holds(receiver, original=DirectTransfers._post_holds):
             original(receiver)
             check_holds(receiver._paths.copier.rank, receiver._outbox._messages[-1])
 
@@ -456,8 +456,8 @@ class World:
                 (paths, "Export", Export),
                 (paths, "NixlReader", NixlReader),
                 (ranks, "PoolPlane", partial(DirectPlane, self)),
-                (DirectReceiver, "abort", abort),
-                (DirectReceiver, "_post_holds", post_holds),
+                (DirectTransfers, "abort", abort),
+                (DirectTransfers, "_post_holds", post_holds),
                 (logger, "handlers", [handler]),
                 (logger, "propagate", False),
                 *self._list_scaled_limits(),

@@ -60,7 +60,7 @@ def _skip_later_holds(abort, receiver, load, error):
         receiver._end(attempt)
 
 
-_ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
+_ABORT = "kvferry.workers.handoff.direct.transfers:DirectTransfers.abort"
 _SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
 _COMPAT = "kvferry.workers.sglang.compat"
 _LOADS = f"{_COMPAT}.early_sends:list_load_events"

@@ -5,7 +5,7 @@ import threading
 import time
 
 from kvferry.workers.handoff.direct.nixl import NixlReader
-from kvferry.workers.handoff.direct.receiver import DirectReceiver
+from kvferry.workers.handoff.direct.transfers import DirectTransfers
 
 
 class StalledReads:
@@ -18,14 +18,14 @@ class StalledReads:
         self._lock = threading.Lock()
         self._view = 0
         self._room = ""
-        read_loan = DirectReceiver._read
+        read_loan = DirectTransfers._read
 
         def note_view(receiver, attempt, loan):
             self._view = attempt.credit.view
             self._room = attempt.load.name.partition("#")[0]
             read_loan(receiver, attempt, loan)
 
-        DirectReceiver._read = note_view
+        DirectTransfers._read = note_view
         NixlReader.read = lambda *arguments: self._start(arguments)
         threading.Thread(target=self._resume, daemon=True).start()
 

@@ -192,7 +192,7 @@ def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(co
     for name, others, why in ("a", [1], ""), ("b", [2, 2], "occurs twice"), ("c", [3], "test pattern"):
         if why == "test pattern":
             sender._session._direct.caches[2].allocations[-1][:] = 0
-            receiver._session.engine.receiver._choosers[2]._pairs.clear()
+            receiver._session.engine.receiver._transfers.choosers[2]._pairs.clear()
         outgoing = sender.send(name, 1)
         outgoing.write([0], other_blocks=[others], metadata=b"token")
         incoming = receiver.receive(name, others[:1], sender.address, other_blocks=[others])
