@@ -171,6 +171,7 @@ class PathSpeeds:
         self._rankings: dict[Hashable, dict[int, _Ranking]] = {}
         # By path and size class, the samples of the source that has measured it last.
         self._shared: dict[DevicePath, dict[int, _Samples]] = {path: {} for path in DEFAULT_ORDER}
+        self._peak_rates = dict.fromkeys(DEFAULT_ORDER, 0.0)  # Of any source and size.
 
     def choose_order(self, source: Hashable, load_bytes: int, usable: Collection[DevicePath]) -> tuple[DevicePath, ...]:
         """Return all paths in the order in which a load should try them."""
@@ -202,7 +203,11 @@ class PathSpeeds:
             is_cheap = lost_share <= _DOUBT_SHARE
             is_borrowed = path not in ranking.samples
             is_new = not self._list_samples(source, path)
-            if is_new and is_cheap and 2 * samples.recent_rate >= best_rate:
+            is_close = 2 * samples.recent_rate >= best_rate
+            # A close rival loses little more than its latency, and without a trial no load would show that it is faster here.
+            is_cheap_rival = path is not best and samples.latency <= _DOUBT_SHARE * load_seconds
+            is_unreported = not self._list_samples(_Elsewhere(source), path)
+            if is_new and is_close and (is_cheap or (is_cheap_rival and is_unreported)):
                 # This source may differ from the others, as by its NVLink domain. The path may thus be far slower, so risk less.
                 return Trial(path, max(_MIN_TRIAL_BYTES, _size_trial(samples, math.inf, load_bytes) // 2))
             if path is best:
@@ -210,9 +215,9 @@ class PathSpeeds:
             else:
                 is_plausible = samples.latency <= min(_SIMILAR_LATENCY * known[best].latency, load_seconds / 2)
                 is_due = (
-                    samples.is_rising
+                    (samples.is_rising and (is_close or samples.is_doubtful))
                     or (samples.is_doubtful and (is_cheap or is_plausible))
-                    or (is_borrowed and is_plausible and self._may_beat(path, load_bytes, best_rate))
+                    or (is_borrowed and is_plausible and self._peak_rates[path] > self._peak_rates[best])
                     or (path not in tried and _is_drawn(name, path, lost_share / _ROUTINE_SHARE))
                 )
             if is_due:
@@ -251,11 +256,7 @@ class PathSpeeds:
         if previous is not None and not (samples.is_rising or samples.is_doubtful):
             previous.is_doubtful = False
         self._shared[path][bisect_right(_SIZE_CLASSES, load_bytes)] = samples
-
-    def _may_beat(self, path: DevicePath, load_bytes: int, rate: float) -> bool:
-        """Return False if another source has found ``path`` no faster than ``rate`` in this class of sizes."""
-        elsewhere = self._shared[path].get(bisect_right(_SIZE_CLASSES, load_bytes))
-        return elsewhere is None or elsewhere.recent_rate > rate
+        self._peak_rates[path] = max(self._peak_rates[path], samples.rates[-1])
 
     def _get_ranking(self, source: Hashable, load_bytes: int) -> _Ranking:
         by_size = self._rankings.pop(source, {})

@@ -9,7 +9,7 @@ from kvferry.types import Path
 from kvferry.workers.handoff.direct.choice import PathChooser
 from kvferry.workers.handoff.direct.speeds import DEFAULT_ORDER, PathSpeeds, Trial
 from kvferry.workers.handoff.direct.timing import LoadTimer
-from tests.workers.handoff.direct.fleet import LONG, NIXL, ONE_FAST_PATH, RDMA, SLOW, STAGED, Fleet, run_load
+from tests.workers.handoff.direct.fleet import LONG, NIXL, ONE_FAST_PATH, OTHERS, RDMA, SLOW, STAGED, Fleet, run_load
 
 NVLINK = {RDMA: 45, NIXL: 270, STAGED: 16}
 LARGE = 640 << 20
@@ -84,6 +84,19 @@ def test_short_remainder_after_trials_does_not_make_the_fastest_path_seem_slow(s
 
 def test_source_that_differs_from_the_others_gets_no_long_load_on_their_path():
     assert Fleet(0).measure_excess([{NIXL: 45, STAGED: SLOW}, {NIXL: SLOW, STAGED: 45}], [8 * LONG]) < 0.02
+
+
+def test_source_with_nvlink_is_found_although_the_others_have_none():
+    assert Fleet(0, num_ranks=8).measure_excess(OTHERS["the last two, by source"], [LONG // 5], 250) < 0.1
+
+
+def test_trials_of_a_slow_path_stop_growing_once_they_show_its_rate():
+    speeds = PathSpeeds()
+    speeds.add("a", LARGE, RDMA, 45e9)
+    for num_bytes in (2 << 20, 8 << 20):
+        seconds = 0.0004 + num_bytes / 10e9
+        speeds.add_trial("a", LARGE, Trial(STAGED, num_bytes), num_bytes / seconds)
+    assert speeds.choose_trial("a", LARGE, [RDMA, STAGED], "request", [STAGED, STAGED]) is None
 
 
 def check_random_fleet(seed):
