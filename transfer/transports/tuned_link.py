@@ -27,13 +27,15 @@ log = logging.getLogger(__name__)
 # A stream queues up to three slices, which a new hand-off waits for.
 # Below a few milliseconds, a socket runs dry whenever its thread waits for a CPU.
 _SLICE_SECONDS = 0.003
-_MIN_SLICE_BYTES = 64 << 10
+# Slow streams need small slices, or the few parts in flight do not divide evenly among them, and some stand idle.
+_MIN_SLICE_BYTES = 16 << 10
 _INITIAL_SLICE_BYTES = 128 << 10
 _MAX_SLICE_BYTES = 1 << 20
 # A stream's unacknowledged bytes cover these round trips and this time in queues. More would overflow a rate limiter's queue, and
 # TCP takes 200 ms to resend the last packet of a write.
 _WINDOW_ROUND_TRIPS = 3
 _QUEUE_SECONDS = 0.015
+_MIN_WINDOW_BYTES = 128 << 10
 # With this much outstanding, the link is measured on a timer, because a completion may be far away.
 _BUSY_BYTES = 1 << 20
 _MIN_TICK_SECONDS = MIN_SAMPLE_SECONDS / 4
@@ -191,7 +193,7 @@ class TunedLink(ReconnectingLink):
 def _choose_window_bytes(stream_rate: float, round_trip: float, growth: float) -> int:
     """Return a stream's window. Streams that have just multiplied by ``growth`` may share one queue, so they divide its time."""
     seconds = _WINDOW_ROUND_TRIPS * round_trip + _QUEUE_SECONDS / growth
-    return max(2 * _MIN_SLICE_BYTES, int(stream_rate * seconds))
+    return max(_MIN_WINDOW_BYTES, int(stream_rate * seconds))
 
 
 def _choose_slice_bytes(stream_rate: float) -> int:

@@ -27,7 +27,7 @@ class SkippingClock:
 
 
 class PacedLink(contextlib.ExitStack):
-    def __init__(self, directory, flow_rate, max_streams=32, sources=("127.0.0.2",), congestion=None):
+    def __init__(self, directory, flow_rate, max_streams=32, sources=("127.0.0.2",), congestion=None, min_streams=2):
         super().__init__()
         self.sockets = []
         self.clock = SkippingClock()
@@ -44,21 +44,24 @@ class PacedLink(contextlib.ExitStack):
             sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, int(flow_rate))
             self.sockets.append(self.enter_context(sock.dup()))
 
-        options = TcpOptions(sources=sources, on_connect=pace, max_streams=max_streams)
+        options = TcpOptions(min_streams, sources=sources, on_connect=pace, max_streams=max_streams)
         transport = TcpTransport(Identity(address("source"), LAYOUT, FINGERPRINT), self._ends.ours, options, self.clock)
         self.callback(transport.close)
         self.link = transport.connect(self._ends.peer.endpoint, address("target"), PATIENCE)
+
+    def write(self, start, num_bytes):
+        batch = next(self._ids)
+        written = self._pending[batch] = slice(start, start + num_bytes)
+        self._ends.far[written] = 0
+        extent = (offsets(start), offsets(start), offsets(num_bytes))
+        assert self.link.submit(Batch(batch, Op.WRITE, *extent, Scope(1, 1), batch.to_bytes(16, "little")))
 
     def send_until(self, condition):
         """Keep the link busy, and verify each write."""
 
         def refill():
-            for start in set(range(0, NUM_WRITES * WRITE_BYTES, WRITE_BYTES)) - set(self._pending.values()):
-                batch = next(self._ids)
-                self._pending[batch] = start
-                self._ends.far[start : start + WRITE_BYTES] = 0
-                extent = (offsets(start), offsets(start), offsets(WRITE_BYTES))
-                assert self.link.submit(Batch(batch, Op.WRITE, *extent, Scope(1, 1), batch.to_bytes(16, "little")))
+            for start in set(range(0, NUM_WRITES * WRITE_BYTES, WRITE_BYTES)) - {each.start for each in self._pending.values()}:
+                self.write(start, WRITE_BYTES)
             return condition()
 
         self.poll_until(refill)
@@ -69,10 +72,9 @@ class PacedLink(contextlib.ExitStack):
             assert time.monotonic() < deadline, self.link.left()
             for done in self.link.poll(0.01):
                 assert done.status is Status.OK
-                start = self._pending.pop(done.batch)
-                written = slice(start, start + WRITE_BYTES)
+                written = self._pending.pop(done.batch)
                 assert np.array_equal(self._ends.near[written], self._ends.far[written])
-                self.nbytes += WRITE_BYTES
+                self.nbytes += written.stop - written.start
 
     def drain(self):
         self.poll_until(lambda: not self._pending)

@@ -64,6 +64,22 @@ def test_link_within_a_host_does_not_grow(tmp_path):
         assert len(paced.sockets) == 2
 
 
+def test_one_block_is_spread_over_the_streams_of_a_slow_link(tmp_path):
+    """An idle stream's share of the link is lost. This counts streams and retries, because a busy host distorts times."""
+    with PacedLink(tmp_path, flow_rate=3e6, min_streams=16, max_streams=16) as paced:
+
+        def is_spread():
+            paced.send_until(lambda: True)  # The link measures its rate.
+            paced.drain()
+            before = paced.link.native_link.stream_stats()
+            paced.write(0, 512 << 10)
+            paced.drain()
+            after = paced.link.native_link.stream_stats()
+            return sum(new > old for (old, _), (new, _) in zip(before, after, strict=True)) >= 14
+
+        paced.poll_until(is_spread)
+
+
 def test_fixed_number_of_streams_stays_and_queues_little(tmp_path):
     unsent = []
     with PacedLink(tmp_path, FLOW_RATE, max_streams=2) as paced:

@@ -24,6 +24,8 @@ from kvferry.layout import Layout
 from kvferry.workers.device.slots import MIN_SLOTS
 
 _MAX_BLOCK_SECONDS = 0.1
+# Bare flows start by overflowing their queues. With fewer bytes, that recovery makes a slow link seem impossible to fill.
+_MIN_CALIBRATION_BYTES = 100e6
 _NUM_SPARE_BLOCKS = 16  # They reveal stray writes.
 
 
@@ -60,7 +62,8 @@ def estimate_pool_bytes(config: BenchHandoffConfig, jobs: Sequence[Job]) -> int:
 def measure(config: BenchHandoffConfig, link: BenchLink, jobs: Sequence[Job]) -> LinkResult:
     """Run all contenders. Raises ConfigError if the link cannot be built, and InternalError if this checkout's hand-offs fail."""
     with create_network(SHAPES[link], config.link_rate) as network:
-        result = LinkResult(link.value, config.link_rate, calibrate(network, config.link_rate))
+        seconds = max(1.0, _MIN_CALIBRATION_BYTES / config.link_rate)
+        result = LinkResult(link.value, config.link_rate, calibrate(network, config.link_rate, seconds))
     for contender in _list_contenders(config):
         with tempfile.TemporaryDirectory(prefix="kvferry-bench-") as directory:
             try:
