@@ -10,7 +10,7 @@ from typing import Any
 from simpy import Event
 
 from kvferry.router.scheduling.flight import Flight, Progress
-from kvferry.router.scheduling.moves import Round
+from kvferry.router.scheduling.moves import MOVE_SECONDS, Round
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.model.cluster import Cluster
 from kvferry.sim.model.engine import Job
@@ -78,7 +78,7 @@ class Mover:
                 env.process(self._move(job, flight))
 
     def _move(self, job: Job, flight: Flight) -> Generator[Event, Any, None]:
-        has_moved = yield from self._cluster.move(job, flight.pair.decode.name)
+        has_moved = yield from self._cluster.move(job, flight.pair.decode.name, MOVE_SECONDS)
         self._moving.discard(job)
         if has_moved:
             self.num_moves += 1

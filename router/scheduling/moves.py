@@ -15,6 +15,8 @@ from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.router.scheduling.shortlists import Shortlists
 
+# The longest pause of a stream. After that, its client gets what the source has generated meanwhile.
+MOVE_SECONDS = 4.0
 # The streams that one router tries to move off an instance between two of its reports. It also stops once as many stay.
 _MAX_MOVES = 8
 # Staying must cost this many times as much, so that no stream moves back and forth.
@@ -40,6 +42,7 @@ class Round:
         self._num_kept = 0
         self._load = PrefillLoad()
         self._wire_seconds: dict[Record, float] = {}
+        self._sending_until = now
         backlog = source.backlog
         pool = scheduler.pools.find(source)
         if pool is None or source.duty is None or source.is_isolated or backlog.num_decodes <= backlog.num_mirrored_decodes:
@@ -61,8 +64,9 @@ class Round:
         self._num_moves += 1
 
     def reserve_link(self, target: Record, now: float) -> None:
-        """Note the start of the move that :meth:`choose_target` has just proposed. Later ones to its target wait for it."""
-        target.backlog.receiving_until = now + self._wire_seconds[target]
+        """Note the start of the move that :meth:`choose_target` has just proposed. Later ones on its links wait for it."""
+        self._sending_until = now + self._wire_seconds[target]
+        target.backlog.receiving_until = self._sending_until
 
     def choose_target(
         self, demand: Demand, num_tokens: int, num_generated: float, num_left: float, targets: Iterable[Record], now: float
@@ -102,7 +106,7 @@ class Round:
             wire = forecast.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
             if not num_bytes:
                 wire = forecast.guess_wire_seconds(source, target)
-            wire += max(0.0, target.backlog.receiving_until - now)
+            wire += max(0.0, target.backlog.receiving_until - now, self._sending_until - now)
             self._wire_seconds[target] = wire
             cost += stall_price * (there.queue + wire + _PAUSE_STEPS * there.step)
             if wire <= _MAX_TRANSFER_SECONDS and _MIN_GAIN * cost < staying:

@@ -104,24 +104,36 @@ class Cluster:
         elif not source.engine.abort(source):
             self.env.all_of([source.first_token]).callbacks.append(lambda _: _expire(handoff))
 
-    def move(self, job: Job, name: str) -> Generator[Event, Any, bool]:
-        """Move a job that is generating to another instance, with its KV. Return False if it has ended or would queue."""
+    def move(self, job: Job, name: str, max_seconds: float = math.inf) -> Generator[Event, Any, bool]:
+        """Move a job that is generating to another instance, with its KV. Return False if it has ended or stays.
+
+        As in the router, it runs on meanwhile, and that output counts only if it stays. It stays if it would queue, or if its KV
+        takes longer than ``max_seconds``.
+        """
         source = job.engine
         target = self.engines[name]
-        if target.waiting or target.loaded or not (yield source.withdraw(job)):
+        started_at = self.env.now
+        num_generated = source.count_generated(job)
+        num_tokens = job.request.num_prompt_tokens + job.num_sequences * num_generated
+        keys = job.request.keys if target.caches_prefixes else ()
+        yield self.env.timeout(target.spec.request_seconds)
+        allocation = yield target.reserve(keys, num_tokens)
+        if allocation is None:
             return False
-        held = job.allocation
-
-        def fetch() -> Generator[Event, Any, int]:
-            num_bytes = (job.num_input_tokens - job.num_cached) * target.spec.kv_bytes_per_token
-            yield self._fabric.hand_off(source.name, name, num_bytes)
-            source.free(held)
-            return job.num_input_tokens
-
-        job.engine = target
-        job.keys = job.request.keys if target.caches_prefixes else ()
-        job.load = lambda _: self.env.process(fetch())
-        target.submit(job)
+        num_sent = num_tokens - len(allocation.keys) * target.spec.block_tokens
+        seconds_left = started_at + max_seconds - self.env.now
+        target.num_moving_in += job.num_sequences
+        num_unsent = yield self._fabric.hand_off(source.name, name, num_sent * target.spec.kv_bytes_per_token, seconds_left)
+        target.num_moving_in -= job.num_sequences
+        if num_unsent or not target.has_slots(job) or not (yield source.withdraw(job)):
+            target.free(allocation)
+            return False
+        source.free(job.allocation)
+        job.keys = keys
+        job.allocation = allocation
+        job.num_generated = num_generated
+        job.paused_at = started_at
+        target.take_over(job)
         return True
 
     def _slow_down(self, slowdown: Slowdown) -> Generator[Event, Any, None]:

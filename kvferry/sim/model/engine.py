@@ -143,6 +143,7 @@ class Engine:
 
     Attributes:
         num_running: Sequences that have a slot in the batch. As in vLLM, one that loads KV has memory but no slot.
+        num_moving_in: Sequences that still run elsewhere while their KV arrives.
         adapters: The running jobs of each adapter that has a slot.
         waiting: Jobs without memory.
         loaded: Jobs whose external KV has arrived, and which wait for a slot.
@@ -160,6 +161,7 @@ class Engine:
         self.cache = KvCache(spec.kv_tokens, spec.block_tokens)
         self.num_steps = 0
         self.num_running = 0
+        self.num_moving_in = 0
         self.num_preemptions = 0
         self.adapters: Counter[str] = Counter()
         self.waiting: deque[Job] = deque()
@@ -172,6 +174,7 @@ class Engine:
         self.idle_spans: list[tuple[float, float]] = [(env.now, math.inf)]
         self._slowdown = 1.0
         self._leaving: dict[Job, Event] = {}
+        self._reservations: dict[Event, tuple[tuple[int, ...], int]] = {}
         self._num_loading = 0
         self._arrived: list[Job] = []  # The jobs whose external KV has arrived during the current step.
         self._unfinished: list[Job] = []  # The jobs whose prompts need another step, oldest first.
@@ -190,18 +193,38 @@ class Engine:
     @property
     def num_waiting(self) -> int:
         """The sequences without a slot, including those that load KV, as in ``vllm:num_requests_waiting``."""
-        return self._num_loading + sum(job.num_sequences for job in (*self.waiting, *self.loaded))
+        return self._num_loading + self.num_moving_in + sum(job.num_sequences for job in (*self.waiting, *self.loaded))
 
     @property
     def num_used_tokens(self) -> int:
         """The KV in use, including what the current run has generated so far."""
-        num_steps = self._run.count_finished_steps(self.env.now) if self._run.num_steps > 1 else 0
-        return self.cache.num_used_tokens + self._count_gain(num_steps) * self._batch_size
+        return self.cache.num_used_tokens + self._count_current_gain() * self._batch_size
 
     def count_generated(self, job: Job) -> int:
-        """Return the output of each of a job's samples at the start of the current run."""
-        end = next((position for position, _, each in self._decoding if each is job), None)
-        return job.num_generated if end is None else job.request.num_output_tokens - (end - self._position)
+        """Return the output of each of a job's samples so far."""
+        end = self._find_end(job)
+        if end is None:
+            return job.num_generated
+        num_left = end - self._position - self._count_current_gain()
+        return job.request.num_output_tokens - max(1, num_left)
+
+    def reserve(self, keys: tuple[int, ...], num_tokens: int) -> Event:
+        """Allocate KV after this step. The event's value is the allocation, or None if a job would have to queue for it."""
+        reserved = self.env.event()
+        self._reservations[reserved] = keys, num_tokens
+        self.wake()
+        return reserved
+
+    def has_slots(self, job: Job) -> bool:
+        return self._find_next(deque([job])) is job
+
+    def take_over(self, job: Job) -> None:
+        """Continue a job of another engine, whose KV has arrived."""
+        job.engine = self
+        job.skip_prefix(job.num_input_tokens)
+        job.queued_at = self.env.now
+        self.loaded.append(job)
+        self.wake()
 
     def release(self, job: Job) -> None:
         """Free the KV of a prefill-only job."""
@@ -251,6 +274,13 @@ class Engine:
         """Return the tokens that each sequence gains in the next steps."""
         return int((self.num_steps + num_steps) * self.spec.tokens_per_step) - self._position
 
+    def _count_current_gain(self) -> int:
+        """Return the tokens that each sequence has gained in the current run."""
+        return self._count_gain(self._run.count_finished_steps(self.env.now) if self._run.num_steps > 1 else 0)
+
+    def _find_end(self, job: Job) -> int | None:
+        return next((position for position, _, each in self._decoding if each is job), None)
+
     def _start_run(self) -> None:
         for leaving, withdrawn in self._leaving.items():
             withdrawn.succeed(self._pause(leaving))
@@ -266,6 +296,9 @@ class Engine:
         budget = self.spec.max_batched_tokens - self._batch_size * (1 + self.spec.num_draft_tokens)
         while run.num_prompt_tokens < budget and (job := self._take_prompt(may_admit=not is_crowded)):
             self._schedule_chunk(job, budget - run.num_prompt_tokens)
+        for reserved, (keys, num_tokens) in self._reservations.items():
+            reserved.succeed(None if self.waiting or self.loaded else self.cache.allocate(keys, num_tokens))
+        self._reservations.clear()
         if not (run.chunks or self._batch_size):
             if not was_idle:
                 self.idle_spans.append((run.started_at, math.inf))
@@ -353,10 +386,11 @@ class Engine:
 
     def _pause(self, job: Job) -> bool:
         """Take a job out of the batch, or return False if it is not there."""
-        others = [each for each in self._decoding if each[-1] is not job]
-        if len(others) == len(self._decoding):
+        end = self._find_end(job)
+        if end is None:
             return False
-        self._leave_batch(job, self.count_generated(job))
+        self._leave_batch(job, job.request.num_output_tokens - (end - self._position))
+        others = [each for each in self._decoding if each[-1] is not job]
         heapify(others)
         self._decoding = others
         job.paused_at = self.env.now

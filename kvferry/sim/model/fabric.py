@@ -82,12 +82,12 @@ class Fabric:
             route += (self._egress[self._racks[source]], self._egress[self._racks[target]] + 1)
         return self._start(route, nbytes, timeout)
 
-    def hand_off(self, source: str, target: str, nbytes: float) -> Event:
+    def hand_off(self, source: str, target: str, nbytes: float, timeout: float = math.inf) -> Event:
         """Start a flow between the GPUs of two instances, which takes NVLink if they share a domain."""
         if not self._domains[source] or self._domains[source] != self._domains[target]:
-            return self.transfer(source, target, nbytes)
+            return self.transfer(source, target, nbytes, timeout)
         route = (self._egress[f"{source}/nvlink"], self._egress[f"{target}/nvlink"] + 1)
-        return self._start(route, nbytes, math.inf)
+        return self._start(route, nbytes, timeout)
 
     def _start(self, route: _Route, nbytes: float, timeout: float) -> Event:
         flow = _Flow(route, nbytes, self._env.now + timeout, self._env.event())

@@ -196,6 +196,16 @@ def test_prefill_fetches_a_stored_prefix_or_recomputes_it(may_fetch, bandwidth, 
     assert time_of(job.first_token) == seconds
 
 
+def test_job_whose_move_takes_too_long_loses_no_time_on_its_source():
+    cluster = Cluster(Environment(), SPEC)
+    job = cluster.decode("decode-0", replace(PROMPT, num_output_tokens=50), None)
+    cluster.env.run(job.first_token)
+    assert not cluster.env.run(cluster.env.process(cluster.move(job, "decode-1", max_seconds=0.05)))
+    cluster.env.run(job.finished)
+    assert sum(gap.num_tokens for gap in cluster.engines["decode-0"].gaps) == 49
+    assert not any(each.pauses or each.num_used_tokens or each.num_waiting for each in cluster.engines.values())
+
+
 def test_moved_job_continues_on_its_target_and_leaves_nothing_behind():
     cluster = Cluster(Environment(), SPEC)
     job = cluster.decode("decode-0", replace(PROMPT, num_output_tokens=50), None)
@@ -205,6 +215,8 @@ def test_moved_job_continues_on_its_target_and_leaves_nothing_behind():
     cluster.env.run(job.finished)
     source = cluster.engines["decode-0"]
     target = cluster.engines["decode-1"]
-    assert [sum(gap.num_tokens for gap in each.gaps) for each in (source, target)] == [10, 39]
-    assert max(gap.seconds for gap in target.gaps) == pytest.approx(211 / 2000 + 0.011, abs=0.002)
+    # The source runs on during the transfer, and the target repeats those ten tokens.
+    assert [sum(gap.num_tokens for gap in each.gaps) for each in (source, target)] == [9 + 10, 40]
+    # The pause is the transfer, the rest of the source's step, and a step on the target.
+    assert max(gap.seconds for gap in target.gaps) == pytest.approx(210 / 2000 + 0.004 + 0.011, abs=0.002)
     assert not any(each.cache.num_used_tokens or each.num_running for each in (source, target))

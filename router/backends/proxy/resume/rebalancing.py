@@ -20,11 +20,9 @@ from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.move import Move
-from kvferry.router.scheduling.moves import Round
+from kvferry.router.scheduling.moves import MOVE_SECONDS, Round
 from kvferry.router.scheduling.scheduler import Scheduler
 
-# The longest pause of a stream. After that, its client gets what the source has generated meanwhile.
-_MOVE_SECONDS = 4.0
 # Between two moves of a round, the scheduler counts the first on its target.
 _STAGGER_SECONDS = 0.01
 _FIRST_BACKOFF_SECONDS = 4.0
@@ -129,7 +127,7 @@ class Rebalancer:
             has_output = attempt.trail.read_last().num_output_tokens > 0
             may_start = has_output and self._can_send(moves.source) and not self._is_draining()
             target = self._choose_target(moves, attempt) if may_start else None
-            if target and attempt.run.move(target.instance.name, seconds=_MOVE_SECONDS, is_optional=True):
+            if target and attempt.run.move(target.instance.name, seconds=MOVE_SECONDS, is_optional=True):
                 moves.reserve_link(target, self._clock.now())
                 move = attempt.run.position.move
         finally:

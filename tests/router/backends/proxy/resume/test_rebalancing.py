@@ -110,7 +110,7 @@ async def test_stream_moves_with_its_kv_and_is_no_failover(caplog):
 @pytest.mark.parametrize("verdicts", [["refuse"], []], ids=["refused", "too slow"])
 async def test_stream_stays_and_backs_off_if_the_target_does_not_take_over(verdicts, caplog, monkeypatch):
     if not verdicts:
-        monkeypatch.setattr("kvferry.router.backends.proxy.resume.rebalancing._MOVE_SECONDS", 0.3)
+        monkeypatch.setattr("kvferry.router.backends.proxy.resume.rebalancing.MOVE_SECONDS", 0.3)
     async with stream_on_slow_instance(*verdicts) as scene:
         await wait_for_outcome(scene, "stayed")
         await pass_health_checks(scene.source)
