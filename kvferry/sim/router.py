@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import ChainMap
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from random import Random
@@ -24,7 +24,7 @@ from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
-from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.admission import Gate
 from kvferry.sim.balancer import LEAST_REQUESTS, Balancer
@@ -315,11 +315,13 @@ class _Router:
         has_events = self._routing.has_kv_events
         hits = self._history.match(prefixes) if self._history else {}
         stored = {}
+        cached = {}
         is_sglang = self._routing.dispatch is Dispatch.SGLANG
         is_tokenized = self._history and (has_events or stores) and not is_sglang and not request.media
         for name, engine in self.cluster.engines.items() if is_tokenized and request.keys else ():
             if has_events:
-                hits[name] = engine.cache.match(request.keys) / length
+                cached[name] = engine.cache.match(request.keys) / length
+                hits[name] = cached[name]
             if name in stores and (ratio := stores[name].match(request.keys) / length):
                 stored[name] = ratio
                 hits[name] = max(ratio, hits.get(name, 0.0))
@@ -340,7 +342,15 @@ class _Router:
             is_adapter=bool(request.adapter),
             num_media=request.media is not None,
             prefixes=prefixes or [(key, count * block_tokens / length) for count, key in enumerate(request.keys, 1)],
+            find_evictions=partial(self._find_evictions, request, cached),
         )
+
+    def _find_evictions(self, request: Request, cached: Mapping[str, float]) -> dict[str, float]:
+        ratios = {}
+        for name, earlier in cached.items():
+            if earlier >= MIN_HIT_RATIO:
+                ratios[name] = self.cluster.engines[name].cache.match(request.keys) / request.num_prompt_tokens
+        return {name: ratio for name, ratio in ratios.items() if ratio < cached[name]}
 
     def _await_prefill(self, flight: Flight, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
         yield handoff.ended if handoff.is_bootstrapped else job.first_token

@@ -49,6 +49,7 @@ class Entry:
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""
+        demand = demand.refresh_hits()
         if not (self.has_right_of_way or self.num_waiting):
             return demand
         return replace(demand, has_right_of_way=self.has_right_of_way, num_waiting=self.num_waiting)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from kvferry.errors import KvferryError
 from kvferry.router.fleet.instances import REFERENCE
@@ -40,6 +40,7 @@ class Demand:
         num_media: The images, videos and sounds in its prompt.
         num_waiting: The requests that stayed in the routers' queues when it was admitted.
         too_short: The instances whose context is probably too short for it. They are the last resort.
+        find_evictions: Returns the hit ratio that is left in each engine which has evicted some of it since the lookup.
     """
 
     model: str
@@ -68,6 +69,17 @@ class Demand:
     num_media: int = 0
     num_waiting: int = 0
     too_short: frozenset[str] = frozenset()
+    find_evictions: Callable[[], Mapping[str, float]] = field(default=dict, compare=False)
+
+    def refresh_hits(self) -> Demand:
+        """Return the demand with its present hits. Under overload, many are evicted while their requests wait."""
+        evictions = self.find_evictions()
+        if not evictions:
+            return self
+        hits = dict(self.hit_ratios)
+        for name, ratio in evictions.items():
+            hits[name] = min(hits.get(name, 0.0), max(ratio, self.stored_ratios.get(name, 0.0)))
+        return replace(self, hit_ratios={name: ratio for name, ratio in hits.items() if ratio})
 
     def release_hashes(self) -> None:
         """Free the hashes of a request that is streaming, and keep their block sizes.

@@ -55,7 +55,7 @@ class Scheduler:
         self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._copies = RecentCopies()
-        self._recalls = Recalls(lambda flight, now: self._create_forecast(flight.demand, flight.decode, now))
+        self._recalls = Recalls(lambda flight, now: self._create_forecast(flight.demand.refresh_hits(), flight.decode, now))
         self._num_chosen = 0
         self._faded_at = -math.inf
         costed = policy if isinstance(policy, LeastCost) else _ESTIMATOR
@@ -95,7 +95,7 @@ class Scheduler:
             return None
         has_stood_still = flight.host.batch.predict_delay(now) > 0 and not flight.is_prefilled
         others = self.registry.records.keys() - {name}
-        successor = self.place(flight.demand, replace(failures, excluded=failures.excluded | others), now, rng)
+        successor = self.place(flight.demand.refresh_hits(), replace(failures, excluded=failures.excluded | others), now, rng)
         if successor:
             successor.has_left_standstill = has_stood_still
         return successor

@@ -25,6 +25,7 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.mirrors.search import PromptSearch
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
+from kvferry.router.backends.proxy.prefixes.evictions import Evictions
 from kvferry.router.backends.proxy.prefixes.media import cut_opening, extend_hits
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
@@ -211,7 +212,7 @@ class PrefixFinder:
                 fetchers = self._find_fetchers(space)
                 longest = StoredPrefix(space, Namespace(salt), tuple(keys))
         num_stored = round(max(stored_ratios.values(), default=0) * len(tokens))
-        self._tokenizer.confirm(tokens, max(num_cached, num_stored))
+        self._tokenizer.confirm(tokens, max([num_stored, *num_cached.values()]))
         refined = replace(
             demand,
             hit_ratios=hits,
@@ -220,7 +221,7 @@ class PrefixFinder:
             stored_ratios=stored_ratios,
             fetchers=fetchers,
         )
-        return refined, longest
+        return self._follow_evictions(refined, num_cached), longest
 
     def count_unsupported(self, model: str) -> None:
         """Count a request that cannot be searched for, if placement has a choice."""
@@ -230,11 +231,19 @@ class PrefixFinder:
     def _estimate_turn(self, demand: Demand, root: tuple[str, ...], turn: NextTurn) -> Demand | None:
         """Refine the demand from the known part of its prompt, or return None if the rest could change its placement."""
         known_hits = dict(demand.hit_ratios)
-        chains, _ = self._apply_events(known_hits, root, turn.known)
+        chains, num_cached = self._apply_events(known_hits, root, turn.known)
         hits = estimate_hits(turn, known_hits, self._registry.records, self._clock.now())
         if hits is None or not hits.keys() <= self._publishers.keys():
             return None
-        return replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=_pack(chains))
+        refined = replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=_pack(chains))
+        # The stores were not searched, and probably keep what the engines evict.
+        return refined if self._stores else self._follow_evictions(refined, num_cached)
+
+    def _follow_evictions(self, refined: Demand, num_cached: Mapping[str, int]) -> Demand:
+        """Let a new demand notice evictions. SGLang's mean little, because HiCache may keep the prefix in host memory."""
+        if num_cached and self._engine == VLLM:
+            refined.find_evictions = Evictions(refined, num_cached, self._publishers, self._clock).find
+        return refined
 
     async def _learn_turn(
         self, monitor: ProxyMonitor, root: tuple[str, ...], body: Mapping[str, Any], headers: Mapping[str, str], path: str
@@ -247,7 +256,7 @@ class PrefixFinder:
                 monitor.client, body, headers, _TOKENIZE_SECONDS, path=path, has_plugin=has_plugin
             )
             _, num_cached = self._apply_events({}, root, tokens)
-            self._tokenizer.confirm(tokens, num_cached)
+            self._tokenizer.confirm(tokens, max(num_cached.values(), default=0))
 
     def _count_fallback(self, cause: str, *, is_queued: bool) -> None:
         if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.
@@ -280,16 +289,18 @@ class PrefixFinder:
                 return self._monitors[min(tracked, key=rank)]
         return None
 
-    def _apply_events(self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens) -> tuple[dict[int, list[int]], int]:
-        """Correct ``hits``. Return the prompt's hashes by block size, and the tokens of the longest hit."""
+    def _apply_events(
+        self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens
+    ) -> tuple[dict[int, list[int]], dict[str, int]]:
+        """Correct ``hits``. Return the prompt's hashes by block size, and the tokens that each instance caches."""
         if not (self._publishers and len(tokens)):
-            return {}, 0
+            return {}, {}
         search = PromptSearch(root, tokens)
         search.run(self._publishers)
         self._drop_estimates(hits, search, len(tokens))
         for name, num_tokens in chain(search.num_cached.items(), search.num_inferred.items()):
             hits[name] = max(hits.get(name, 0.0), num_tokens / len(tokens))
-        return search.chains, max(search.num_cached.values(), default=0)
+        return search.chains, search.num_cached
 
     def _drop_estimates(self, hits: dict[str, float], search: PromptSearch, num_tokens: int) -> None:
         """Remove the history's hits where a mirror is complete, except for a prefix that is too new to have been reported."""

@@ -9,7 +9,10 @@ import pytest
 from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_changes import CacheChanges
+from kvferry.router.admission.queue import Entry
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.demand import Demand
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
@@ -79,23 +82,29 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry._released.router.cache_feed._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e-6)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.evictions._MAX_AGE_SECONDS", 0)
     logs = [CacheLog(64), CacheLog(64)]
     events = [store(PROMPT, index) for index in range(8)]
     logs[1].apply(events)
     async with vllm_cluster([{"cache_log": each} for each in logs], [{}]) as router:
         urls = [each.url for each in router.prefill]
         await router.until(lambda body: body["whole"] and all(body["prefill"].values()))
-        caches = [router.cluster.router.backend.vllm.monitors[url].cache for url in urls]
+        vllm = router.cluster.router.backend.vllm
+        caches = [vllm.monitors[url].cache for url in urls]
 
         async def route(prompt):
             return {(await router.ask(prompt=prompt)).json()["kvferry"]["prefill"] for _ in range(3)}
 
         await eventually(lambda: len(caches[1]) == 8, "the router has read the cache")
         assert await route(PROMPT) == {urls[1]}
+        model = vllm.monitors[urls[1]].instance.models[0]
+        waiting = await vllm.prefixes.refine(Demand(model, engine=VLLM), {"model": model, "prompt": PROMPT}, {})
+        assert waiting.refresh_hits().hit_ratios == {urls[1]: 8 * SIZE / len(PROMPT)}
         logs[1].apply(make_event("BlockRemoved", block_hashes=each.block_hashes) for each in events[1:])
         logs[0].apply(events[:4])
         await eventually(lambda: [*map(len, caches)] == [4, 1], "the router has read the changes")
         assert await route(PROMPT) == {urls[0]}
+        assert Entry(waiting, "", 0.0).complete(waiting).hit_ratios == {urls[1]: SIZE / len(PROMPT)}
 
         monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"
