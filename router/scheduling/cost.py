@@ -102,6 +102,8 @@ class Pricing:
         if plan.record is not decode:
             wire_cost = _WIRE_WEIGHT * (option.wire or forecast.guess_wire_seconds(plan.record, decode, plan.seconds))
             transfer += outlook.step + wire_cost
+            if plan.record.instance.role.decodes:  # The sender's own responses lack that KV until the receiver has room.
+                transfer += _WIRE_WEIGHT * outlook.room_wait
             if missed > 0 and self._is_batch_underused(decode, missed):
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
             if outlook.queue > ttft:  # The response starts in the middle of prefills.

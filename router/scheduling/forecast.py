@@ -277,7 +277,9 @@ class Forecast:
         context = occupancy.context_tokens + num_added * own_context
         num_others = max(0.0, num_sequences - num_samples)
 
-        num_batches = record.num_ranks * fill if fill > 1 else record.num_ranks
+        num_batches: float = record.num_ranks
+        if fill > 1:  # The requests take turns, but its own samples run together.
+            num_batches *= min(fill, 1 + num_others / num_samples)
         slowdown = backlog.get_step_slowdown(self.now)
         step = slowdown * profile.predict_step(num_sequences / num_batches, context / num_batches)
         step_before = slowdown * profile.predict_step(num_others / num_batches, (context - own_context) / num_batches)

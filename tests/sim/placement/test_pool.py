@@ -72,6 +72,10 @@ def test_last_requests_of_a_burst_do_not_queue_behind_a_batch_that_has_just_star
     assert compare(draw_scenario(600158), max_runs=1).throughput >= 0.9
 
 
+def test_pool_that_is_short_of_kv_does_not_hand_off_to_full_instances():
+    assert compare(draw_scenario(700039), max_runs=1).throughput >= 0.97
+
+
 def test_requests_leave_a_cold_instance_for_a_busy_one():
     assert compare(draw_scenario(600185), max_runs=1).latency >= 1.3
 
