@@ -16,6 +16,7 @@ class Reporter:
     def report(self, *, has_worked: bool) -> BatchReport:
         engine = self.engine
         queued = (*engine.waiting, *engine.loaded)
+        queued_adapters = {each.request.adapter for each in queued if each.request.adapter}
         return BatchReport(
             engine.num_running,
             engine.spec.max_sequences,
@@ -25,7 +26,8 @@ class Reporter:
             usage=engine.num_used_tokens / engine.spec.kv_tokens,
             steps=self._meter.totals,
             max_adapters=engine.spec.max_adapters,
-            adapters={*engine.adapters, *(each.request.adapter for each in queued if each.request.adapter)},
+            adapters=queued_adapters.union(engine.adapters),
+            waiting_adapters=queued_adapters.difference(engine.adapters),
         )
 
     def _add_steps(self, num_steps: int, seconds: float, batch: int, context: float, num_prompt: int, num_pairs: float) -> None:

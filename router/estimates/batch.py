@@ -33,6 +33,7 @@ class BatchReport(NamedTuple):
         steps: The sums of its steps since its start, by class, as far as it times them.
         max_adapters: The number of different adapters that one rank's batch can have.
         adapters: Those of its running and waiting requests.
+        waiting_adapters: Those of them that no running request has, if the engine says so.
     """
 
     num_running: int
@@ -44,6 +45,7 @@ class BatchReport(NamedTuple):
     steps: Mapping[int, StepTotals] | None = None
     max_adapters: float = math.inf
     adapters: Collection[str] = ()
+    waiting_adapters: Collection[str] = ()
 
 
 @dataclass(slots=True)
@@ -59,6 +61,7 @@ class Batch:
         due_at: When it should have shown progress at the latest, or infinity if it has done so since its last request.
         max_adapters: The different adapters that the batch of one rank can have.
         foreign_adapters: Those that its last report named although no flight used them.
+        waiting_adapters: Those that had only waiting requests in its last report.
         num_reported: The sequences in its last report. ``num_running`` ran, and ``num_waiting`` waited while it lacked room.
     """
 
@@ -76,6 +79,7 @@ class Batch:
     num_reported: int = 0
     num_waiting: int = 0
     num_running: int = 0
+    waiting_adapters: Collection[str] = ()
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
@@ -91,6 +95,7 @@ class Batch:
         self.num_running = report.num_running
         may_have_lower_limit = report.max_size == math.inf or report.usage >= _MIN_FULL_USAGE
         self.max_adapters = report.max_adapters
+        self.waiting_adapters = report.waiting_adapters
         lacks_room = report.is_full and len(report.adapters) <= report.max_adapters
         if lacks_room and report.num_running and may_have_lower_limit:
             self._measured_size = report.num_running

@@ -97,7 +97,7 @@ class Flight:
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
         self._tail_seconds = 0.0
-        self._is_behind_prompts = False  # On the receiver of its hand-off, whose delay then says nothing about hand-offs.
+        self._has_queued = False  # On the receiver of its hand-off, whose delay then says nothing about hand-offs.
         self._received_seconds = 0.0
         self._number = 0  # Among the requests of its profile.
         self._stream = Stream(0.0, is_awaited=self.demand.streams and not self.demand.aggregated)
@@ -194,7 +194,7 @@ class Flight:
             self._note_batch(now)
             if self._transfer and Progress.FIRST_TOKEN not in self.times:
                 self._stream.start = now + self.prediction.transfer
-                self._is_behind_prompts = self.decode.backlog.busy_until > now
+                self._has_queued = self.decode.backlog.busy_until > now
                 self._expect_progress(self.decode, self._stream.start + self.prediction.first_step, is_seen=self.demand.streams)
             if self._transfer and Progress.TRANSFER_DONE not in self.times:
                 self._transfer.end = now + self.prediction.transfer
@@ -240,6 +240,7 @@ class Flight:
         if self._note(Progress.FIRST_TOKEN, now):
             self.on_report("first_token")
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
+            self._has_queued |= self.decode.batch.num_waiting > 0
             stream = self._stream
             stream.start = now
             stream.is_awaited = False
@@ -395,7 +396,7 @@ class Flight:
             return
         if first is None:
             first = prefilled + self._tail_seconds
-        elif self._transfer and not self._is_behind_prompts:
+        elif self._transfer and not self._has_queued:
             profile.handoff.add((1.0, self._num_sent), first - prefilled - self._tail_seconds)
             profile.handed_off_at = now
         if output_tokens >= _MIN_TPOT_TOKENS and self._batch_at_start[0] and not self.decode.backlog.times_steps(now):

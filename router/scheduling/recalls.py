@@ -76,10 +76,7 @@ class Recalls:
         known = self._flights.get(source, {})
         flights = [each for each in reversed(known) if each.host is source]
         flights.sort(key=_estimate_queued_at, reverse=True)
-        adapters = list(source.backlog.adapters)
-        num_slots = min(len(adapters), source.batch.max_adapters * source.num_ranks)
-        without_slot = set(adapters[int(num_slots) :])
-        flights.sort(key=lambda each: each.demand.model not in without_slot)
+        flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         # A prefilled stream would have sent a token if it ran.
         flights.sort(key=lambda each: not (each.demand.streams and _is_unclaimed(each, now)))
         # A decode request is sent during its prefill, and counts as waiting too.
@@ -162,7 +159,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     compute = forecast.plan_prefill(flight.host).compute
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
     overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))
-    return compute + max(here.room_wait, ahead, overdue)
+    return compute + flight.prediction.transfer + max(here.room_wait, ahead, overdue)
 
 
 def _predict_going(target: Record, forecast: Forecast) -> float:
@@ -186,7 +183,9 @@ def _has_free_slot(record: Record, now: float) -> bool:
 
 
 def _is_idle(record: Record, now: float) -> bool:
-    """Return whether a pooled instance has no work, except for responses whose prompts are still elsewhere."""
+    """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
     backlog = record.backlog
-    has_work = backlog.num_prefills or backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
-    return _is_usable(record, now) and not has_work
+    batch = record.batch
+    only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
+    has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
+    return _is_usable(record, now) and not backlog.num_prefills and (only_loads or not has_responses)

@@ -26,6 +26,7 @@ class EngineReport(msgspec.Struct, frozen=True):
         adapters: Those of the running and waiting requests.
         max_adapters: The number of different adapters in one rank's batch, or 0 without LoRA.
         settings: Those that affect its speed, by the name under which operators see them.
+        waiting_adapters: Those of ``adapters`` that no running request of a rank has.
     """
 
     epoch: int
@@ -33,6 +34,7 @@ class EngineReport(msgspec.Struct, frozen=True):
     adapters: frozenset[str] = frozenset()
     max_adapters: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
     settings: Annotated[dict[_ShortText, _ShortText], msgspec.Meta(max_length=64)] = {}
+    waiting_adapters: frozenset[str] = frozenset()
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -89,7 +89,12 @@ class StepReports:
     def extend(self, batch: BatchReport) -> BatchReport:
         """Return ``batch`` with the steps and adapters."""
         if report := self._report:
-            return batch._replace(steps=report.steps, max_adapters=report.max_adapters or math.inf, adapters=report.adapters)
+            return batch._replace(
+                steps=report.steps,
+                max_adapters=report.max_adapters or math.inf,
+                adapters=report.adapters,
+                waiting_adapters=report.waiting_adapters,
+            )
         return batch._replace(steps=dict(self._meter.totals) or None, max_adapters=self._max_adapters, adapters=self._adapters)
 
     def _read_adapters(self, text: bytes) -> None:

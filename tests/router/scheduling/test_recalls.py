@@ -21,19 +21,19 @@ class Pool:
         self.recalled = {}
         self._now = 0.0
 
-    def send(self, prefill="i0", decode="i0", prompt_tokens=1000, **fields):
-        demand = Demand("m", engine=VLLM, prompt_tokens=prompt_tokens, **fields)
+    def send(self, prefill="i0", decode="i0", prompt_tokens=1000, model="m", **fields):
+        demand = Demand(model, engine=VLLM, is_adapter=model != "m", prompt_tokens=prompt_tokens, **fields)
         flight = self.scheduler.adopt(demand, prefill, decode, 0.0)
         flight.recall = partial(self._recall, flight)
         return flight
 
-    def report(self, now, num_waiting, *, has_worked=True, is_loading=False):
+    def report(self, now, num_waiting, *, has_worked=True, is_loading=False, **fields):
         self._now = now
         self.scheduler.registry.records["i0"].backlog.used_tokens = 0
         num_running = int(has_worked)
         is_full = num_waiting > 0 and not is_loading
         self.scheduler.report_engine_load("i0", num_running + num_waiting, now)
-        self.scheduler.report_batch("i0", BatchReport(num_running, 1, num_waiting > 0, is_full, has_worked), now)
+        self.scheduler.report_batch("i0", BatchReport(num_running, 1, num_waiting > 0, is_full, has_worked, **fields), now)
 
     def _recall(self, flight, target):
         self.recalled[flight] = self.scheduler.place_recalled(flight, Failures(), target, self._now, Random(0))
@@ -107,6 +107,48 @@ def test_cached_turn_waits_until_that_costs_more_than_recomputing_it():
     assert not pool.recalled
     pool.report(60.0, 1)
     assert list(pool.recalled) == [turn]
+
+
+@pytest.mark.parametrize("stored_ratios", [{}, {"i0": 0.98}])
+def test_turn_stops_waiting_once_its_prefix_is_evicted_unless_a_store_keeps_it(stored_ratios):
+    pool = Pool()
+    pool.send().first_token(0.1)
+    evictions = {}
+    hits = {"hit_ratios": {"i0": 0.98}, "stored_ratios": stored_ratios, "fetchers": ()}
+    turn = pool.send(prompt_tokens=100_000, find_evictions=evictions.copy, **hits)
+    evictions["i0"] = 0.0
+    pool.report(6.0, 1)
+    assert list(pool.recalled) == ([] if stored_ratios else [turn])
+
+
+def test_request_whose_adapter_has_no_slot_is_recalled_instead_of_a_later_one_that_runs():
+    pool = Pool()
+    waiting = pool.send(model="a", streams=False)
+    pool.send(model="b", streams=False)
+    pool.report(5.0, 1, max_adapters=1, adapters={"a", "b"}, waiting_adapters={"a"})
+    assert list(pool.recalled) == [waiting]
+
+
+def test_instance_that_only_waits_for_kv_counts_as_idle():
+    pool = Pool()
+    pool.send("i0", "i1").prefill_done(0.1)
+    pool.send().first_token(0.1)
+    waiting = pool.send()
+    pool.scheduler.report_engine_load("i1", 1, 4.0)
+    pool.scheduler.report_batch("i1", BatchReport(0, 8, has_queue=True), 4.0)
+    pool.report(4.0, 1)
+    assert list(pool.recalled) == [waiting]
+
+
+def test_wait_for_a_slot_is_not_learned_as_the_time_of_a_handoff():
+    pool = Pool()
+    handoff = pool.send("i1", "i0")
+    handoff.recall = None
+    handoff.prefill_done(0.1)
+    pool.report(19.0, 1)
+    handoff.first_token(20.0)
+    handoff.finish(21.0, 50)
+    assert pool.scheduler.get_profile(handoff.pair.decode).handoff.predict(1.0, 1000) < 0.1
 
 
 def test_engine_that_stands_still_keeps_only_its_first_request():

@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from tests.vllm.support.fleet import make_prompts
 from tests.vllm.support.installed import OTHER_PYTHON, PYTHON
-from tests.vllm.support.paced_pool import NUM_SLOTS, STEP_SECONDS, TOKEN_SECONDS, PacedPool, set_pace
+from tests.vllm.support.paced_pool import NUM_SLOTS, STEP_SECONDS, TOKEN_SECONDS, PacedPool, read_report, set_pace
 from tests.vllm.support.traffic import Stream, check_tokens
 
 pytestmark = [
@@ -113,6 +113,19 @@ async def test_samples_distort_neither_the_objective_nor_the_pressure(pool):
         later_objective, later_pressure = await read_under_light_load(http, "after")
     assert later_objective == pytest.approx(objective, rel=0.25)
     assert later_pressure < pressure + 0.2
+
+
+async def test_engine_names_the_adapter_that_has_no_slot(pool):
+    await pool.resize(2)
+    instance = pool.instances[0]
+    burst = asyncio.create_task(time_burst(instance.http, 3, 40, ADAPTERS[:3], max_tokens=32))
+    counts = set()
+    while not burst.done():
+        report = await read_report(instance)
+        counts.add((len(report.adapters), len(report.waiting_adapters)))
+        await asyncio.wait([burst], timeout=0.2)
+    await burst
+    assert counts >= {(3, 1), (1, 0)}
 
 
 async def test_instance_that_becomes_slower_is_avoided_and_named(pool):

@@ -164,6 +164,7 @@ STEP_TIMES = Feature(
                 "vllm.v1.core.sched.output:CachedRequestData.": "req_ids num_computed_tokens",
                 "vllm.v1.core.sched.output:NewRequestData.": "req_id num_computed_tokens",
                 "vllm.lora.request:LoRARequest.": "lora_name",
+                names.STATUS: "RUNNING",
                 "vllm.v1.engine.core:": "EngineCore",
             },
         ),

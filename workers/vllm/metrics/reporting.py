@@ -44,9 +44,10 @@ def start_in_scheduler(context: SchedulerContext) -> StepRecorder:
     epoch = 1 + secrets.randbits(40)
 
     def report() -> str:
-        loras = [each.lora_request for each in requests.values()] if config.lora_config else []
-        adapters = frozenset(each.lora_name for each in loras if each)
-        return EngineReport(epoch, recorder.meter.totals, adapters).encode().decode()
+        with_adapter = [each for each in requests.values() if each.lora_request] if config.lora_config else []
+        adapters = frozenset(each.lora_request.lora_name for each in with_adapter)
+        running = {each.lora_request.lora_name for each in with_adapter if each.status.name == "RUNNING"}
+        return EngineReport(epoch, recorder.meter.totals, adapters, waiting_adapters=adapters - running).encode().decode()
 
     setattr(core, _METHOD, report)
     return recorder
@@ -105,6 +106,7 @@ class ReportMiddleware:
             epoch=sum(core.epoch for core in cores),
             steps=sum_ranks(core.steps for core in cores),
             adapters=frozenset[str]().union(*(core.adapters for core in cores)),
+            waiting_adapters=frozenset[str]().union(*(core.waiting_adapters for core in cores)),
         )
 
 
