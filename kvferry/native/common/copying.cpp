@@ -34,8 +34,9 @@ __attribute__((target("avx2"))) void stream_avx2(uint8_t* dst, const uint8_t* sr
         dst += head, src += head, length -= head;
     }
     for (; length >= 128; dst += 128, src += 128, length -= 128) {
-        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes), _MM_HINT_NTA);
-        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes + 64), _MM_HINT_NTA);
+        // The NTA hint would spare the caches, but the copy took half as long again with it on a Xeon.
+        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes), _MM_HINT_T0);
+        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes + 64), _MM_HINT_T0);
         __m256i a = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src));
         __m256i b = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + 32));
         __m256i c = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + 64));
