@@ -209,9 +209,11 @@ class Engine:
             return None
         if self._layout.block_tokens != ticket.layout.block_tokens:
             return None
-        checksums = begin_checksums(self._checks, self._layout, source_blocks, ticket.layout, ticket.grant)
-        if checksums is None and checked_blocks(ticket.layout, ticket.grant):
-            return None
+        checksums = None
+        if checked_blocks(ticket.layout, ticket.grant):
+            checksums = begin_checksums(self._checks, self._layout, source_blocks, ticket.layout, ticket.grant)
+            if checksums is None:
+                return None
         return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end)
 
     def connect(self, ticket: Ticket) -> None:

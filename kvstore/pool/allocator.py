@@ -270,7 +270,6 @@ class BlockPool:
         mask = to_mask(blocks, self._size)
         if not blocks or (mask and mask.bit_count() != len(blocks)):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
-        self.pass_time(now)
         if mask is None or mask & self._claimed or not self._table.are_empty(blocks):
             taken = min(block for block in blocks if not self._can_claim(block))
             raise ProtocolError(f"{owner} cannot claim block {taken}", why="the block is in use or outside the pool")

@@ -33,10 +33,13 @@ CallPeer: TypeAlias = Callable[[str, rpc.Rpc[Any, Any], Any, float], Awaitable[A
 
 _DEFAULT_SECONDS = 30.0
 _MAX_POOLS = 1024
+_MIN_SHARED_BLOCKS = 64
 _MAX_GRANT_NAME = 2048  # Escapes may have lengthened it.
 _WHERE = Where(stage=Stage.HANDOFF)
 _unpack_piece = attrgetter(*Piece.__match_args__)
 _running: set[asyncio.Task[Answer]] = set()
+# The last encoding for each local rank. Comparing identical objects is much cheaper than hashing their fields.
+_latest_pools: dict[str, tuple[object, bytes]] = {}
 
 
 class Rank(NamedTuple):
@@ -56,7 +59,11 @@ R = TypeVar("R", bound=_HasInfo)
 
 def encode_pool(ticket: Ticket) -> bytes:
     """Encode the part of a ticket that all grants of its pool share."""
-    return _encode_pool(ticket.target, ticket.endpoint, ticket.layout, ticket.fingerprint)
+    pool = ticket.target, ticket.endpoint, ticket.layout, ticket.fingerprint
+    known = _latest_pools.get(ticket.target.node)
+    if known is None or known[0] != pool:
+        known = _latest_pools[ticket.target.node] = pool, _encode_pool(*pool)
+    return known[1]
 
 
 def decode_ticket(call: Call) -> Ticket | None:
@@ -66,7 +73,8 @@ def decode_ticket(call: Call) -> Ticket | None:
     known = _decode_pool(call.pool)
     try:
         numbers = array("I", (grant.epoch, grant.tokens, grant.cached_tokens, grant.checksum_every))
-        if to_array(grant.blocks, known.layout.blocks) is None:  # The ranks of a request usually share this result.
+        # The ranks of a request usually share the result of to_array(), which pays off only for a long table.
+        if len(grant.blocks) < _MIN_SHARED_BLOCKS or to_array(grant.blocks, known.layout.blocks) is None:
             numbers.extend(grant.blocks)
         for piece in call.request.pieces:
             numbers.extend(_unpack_piece(piece))

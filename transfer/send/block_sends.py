@@ -206,8 +206,9 @@ class BlockSender:
             # this thread (`checksums` is None).
             if (on_end := send.on_end) is None or checksums is None:
                 return False
-            self._checksum_sender.enqueue(send.ticket, checksums)
-            transmitter.send()
+            if checksums:
+                self._checksum_sender.enqueue(send.ticket, checksums)
+                transmitter.send()
             transmitter.end_unqueued(send.num_bytes)
             transmitter.record_rate(num_bytes, latency, now)
             del self.in_flight[batch_id]

@@ -9,7 +9,7 @@ import numpy as np
 
 from kvferry.transfer import native
 from kvferry.workers.device.page_tables import PageTableBudget
-from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_host_memory
+from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy, view_host_memory
 
 __all__ = ["Device", "DeviceEvent", "HostDevice"]
 
@@ -87,6 +87,13 @@ class _FinishedEvent:
         pass
 
 
+def _view_extents(addresses: Indices, sizes: Indices) -> tuple[Bytes, Indices]:
+    """Return the host memory that spans some extents, and their offsets in it."""
+    start = int(addresses.min())
+    offsets = addresses - start
+    return view_host_memory(start, (int((offsets + sizes).max()),)), offsets
+
+
 class HostDevice(Device):
     """CPU tensors and numpy arrays, on which all work is synchronous.
 
@@ -103,10 +110,11 @@ class HostDevice(Device):
         device, host, sizes = copy.build_extents()
         if len(sizes):
             target, source = (host, device) if to_host else (device, host)
-            dst, src = (view_host_memory(int(each.min()), (int((each + sizes).max() - each.min()),)) for each in (target, source))
+            dst, dst_offsets = _view_extents(target, sizes)
+            src, src_offsets = _view_extents(source, sizes)
             num_threads = 1 if to_host else int(sizes.sum()) // _MIN_THREAD_BYTES
             num_threads = min(num_threads, self.max_upload_threads) if num_threads > 1 else 1
-            native.copy(dst, src, target - target.min(), source - source.min(), sizes, num_threads)
+            native.copy(dst, src, dst_offsets, src_offsets, sizes, num_threads)
         return _FinishedEvent()
 
     def pin(self, memory: Bytes) -> None:

@@ -89,10 +89,12 @@ class Spans(NamedTuple):
         """Return the device addresses, host addresses and byte counts of some blocks, with adjacent extents merged."""
         device = (self.device[:, None] + self.device_strides[:, None] * np.asarray(blocks, np.int64)).ravel()
         host = (self.host[:, None] + self.host_strides[:, None] * np.asarray(slots, np.int64)).ravel()
-        sizes = np.repeat(self.sizes, len(blocks))
-        is_first = np.ones(len(host), bool)
-        is_first[1:] = (np.diff(device) != sizes[:-1]) | (np.diff(host) != sizes[:-1])
-        firsts = np.flatnonzero(is_first)
+        sizes = self.sizes.repeat(len(blocks))
+        # For a short copy, numpy's helpers in Python, such as diff(), would cost more than the arithmetic.
+        is_first = np.empty(len(host), bool)
+        is_first[:1] = True
+        is_first[1:] = ((device + sizes)[:-1] != device[1:]) | ((host + sizes)[:-1] != host[1:])
+        [firsts] = is_first.nonzero()
         return device[firsts], host[firsts], np.add.reduceat(sizes, firsts)
 
 
@@ -158,7 +160,8 @@ class PageCopy:
         if len(self.device):
             geometry = self.measure()
             for name, rows, count in (("block", self.blocks, geometry.num_blocks), ("slot", self.slots, geometry.num_slots)):
-                if len(rows) and not 0 <= np.min(rows) <= np.max(rows) < count:
+                indices = rows.tolist() if isinstance(rows, np.ndarray) else rows
+                if len(indices) and not 0 <= min(indices) <= max(indices) < count:
                     raise ValueError(f"a {name} is out of range")
 
     def measure(self) -> Geometry:

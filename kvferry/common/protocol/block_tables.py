@@ -33,7 +33,12 @@ def to_array(blocks: Sequence[BlockId], num_blocks: int) -> npt.NDArray[np.int64
 @lru_cache(_CACHE_SIZE)
 def _to_mask(blocks: tuple[BlockId, ...], num_blocks: int) -> int | None:
     if len(blocks) <= _MAX_BLOCKS_WITHOUT_NUMPY:
-        return sum({1 << int(block) for block in blocks}) if all(0 <= block < num_blocks for block in blocks) else None
+        mask = 0
+        for block in blocks:
+            if not 0 <= block < num_blocks:
+                return None
+            mask |= 1 << int(block)
+        return mask
     if (table := _to_array(blocks, num_blocks)) is None:
         return None
     lowest = min(blocks)

@@ -95,7 +95,7 @@ class Peers:
     def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         """Queue a request for KV to the sidecar at ``address``, and return a thread-safe function that cancels it."""
         peer = self._find_or_connect(address)
-        if _waits_for_kv(request) and (error := self._find_stall(address) or peer.freeze_error):
+        if (error := self._find_stall(address) or peer.freeze_error) and _waits_for_kv(request):
             self._decline(address, request)
             refusal = self._loop.call_soon(reply, Answer(error=error))
             return partial(self._loop.call_soon_threadsafe, refusal.cancel)

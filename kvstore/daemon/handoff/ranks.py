@@ -108,15 +108,19 @@ class RankChannel:
         )
 
     def _receive(self, messages: Sequence[FromRank]) -> None:
-        self.exchange.receive([message for message in messages if not isinstance(message, Timings)])
-        if Fill in map(type, messages):
-            dp_rank = self._info.dp_rank
-            fills = [message for message in messages if isinstance(message, Fill)]
-            cohorts = {(dp_rank, fill.sources[0][1].name) if fill.is_first and fill.sources else None for fill in fills}
-            self._peers.flush_with(cohorts, self._count_siblings())
+        events: list[FromRank] = []
+        cohorts = set()
         for message in messages:
-            if isinstance(message, Timings):
-                self._forward_timings(message)
-            elif isinstance(message, Exposed):
+            if type(message) is Fill:
+                is_shared = message.is_first and message.sources
+                cohorts.add((self._info.dp_rank, message.sources[0][1].name) if is_shared else None)
+            elif type(message) is Exposed:
                 self._shares_timings = message.shares_timings
                 self.send_timings(Timings())
+            elif type(message) is Timings:
+                self._forward_timings(message)
+                continue
+            events.append(message)
+        self.exchange.receive(events)
+        if cohorts:
+            self._peers.flush_with(cohorts, self._count_siblings())

@@ -28,6 +28,8 @@ from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequest
 from kvferry.transfer.exchange.serving.watches import Watches
 from kvferry.types import DevicePath, RequestId
 
+_NOTHING_CACHED = ((), ((0, 0),))
+
 
 class Matcher:
     """Admits requests, checks each against its offer, and passes it to what serves its action."""
@@ -116,7 +118,7 @@ class Matcher:
             if is_direct and send.request.follows_trial:
                 offer.expects_direct = None
             self._book.announce_path(offer, is_direct=is_direct)
-        if offer.policy.has_cached_prefix and send.reading.cached:
+        if offer.policy.has_cached_prefix and send.reading.cached not in _NOTHING_CACHED:
             self._skip_cached(send, offer)
         self._advance(send, offer)
         if ticket is not None and len(offer.sends) > 1 and offer.policy.has_cached_prefix:
