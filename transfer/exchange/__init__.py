@@ -17,5 +17,6 @@ Each side has a state machine without I/O: ``offers`` matches requests with a pr
 the requested pages and ``sources`` has chosen how to read them. ``fills`` tracks a decode rank's grants. The ``driver`` executes
 the commands of both, under the lock in ``serial``, on whichever thread delivers an event. ``direct`` has the rules of the direct
 paths, and ``loans`` replaces kvferry's own transfers when the decode rank reads by NIXL. ``serving`` has the parts of
-``offers``. ``turns`` orders the hand-offs that compete for a link, whose speed ``rates`` estimates.
+``offers``. ``turns`` orders the hand-offs that compete for a link, whose speed ``rates`` estimates. ``unfinished`` remembers
+those that wait, so that their KV is freed if the reader is lost.
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
@@ -38,6 +39,7 @@ from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.reading import WHERE, make_refusal
 from kvferry.transfer.exchange.serial import Serial
 from kvferry.transfer.exchange.ticker import Ticker
+from kvferry.transfer.exchange.unfinished import announces_more
 from kvferry.types import DevicePath, NodeAddress, Path, RequestId
 
 __all__ = ["DataPlane", "Exchange", "OnPushed", "Push", "RankPort", "Run", "name_shard"]
@@ -169,7 +171,8 @@ class Exchange:
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         """Start handling a peer's hand-off request, such as one for KV blocks, and return a function that cancels it.
 
-        ``reply`` is called with each response for the peer.
+        ``reply`` is called with each response for the peer. If the request announces more, cancelling it ends its hand-off even
+        after the last response.
         """
         if self._error is not None:
             reply(Answer(error=self._error))
@@ -217,7 +220,7 @@ class Exchange:
         self._replies[call] = reply
         self._serial.run(self._step_offers, action)
         self._keep_ticking()
-        return partial(self._serial.run, self._step_offers, sends.Cancelled(call))
+        return partial(_cancel, weakref.ref(self), call, request)
 
     def _step_messages(self, messages: Iterable[FromRank]) -> None:
         now = self._loop.time()
@@ -347,3 +350,10 @@ class Exchange:
         log.error("a rank's hand-offs have failed: %s", error, exc_info=None if isinstance(error, ProtocolError) else error)
         self._loop.call_soon_threadsafe(self.close, InternalError("a hand-off failed", where=WHERE, why=repr(error)))
         self._rank.disconnect()
+
+
+def _cancel(reference: weakref.ref[Exchange], call: int, request: Request) -> None:
+    """Cancel a request. A peer's channel can outlive the rank, so it must not keep the rank's pool alive."""
+    if (exchange := reference()) is not None:
+        event = sends.Cancelled(call, request.name if announces_more(request) else None)
+        exchange._serial.run(exchange._step_offers, event)

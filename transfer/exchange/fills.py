@@ -31,6 +31,7 @@ from kvferry.handoff import HandoffReport, Ticket
 from kvferry.transfer.exchange.messages import Action, Answer, Arrived, Cancel, Fill, Opened, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Tick
+from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import DevicePath
 
@@ -159,9 +160,7 @@ class FillTable:
 
     def __init__(self) -> None:
         self._fills: dict[int, _Fill] = {}
-        # A long prompt's KV is requested in several parts. These prefill ranks are waiting for this rank's next request, and must
-        # be notified if it exits.
-        self._unfinished: dict[object, tuple[str, Request]] = {}
+        self._unfinished = Unfinished[tuple[str, Request]]()
         self._commands: list[Command] = []
 
     @property
@@ -207,7 +206,7 @@ class FillTable:
         A long prompt's KV is fetched with several requests in turn. Between two of them nothing is in flight, so the prefill
         ranks would not otherwise notice the exit.
         """
-        return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.values()]
+        return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.list_values()]
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the internal state is inconsistent."""
@@ -225,8 +224,8 @@ class FillTable:
             self._commands.append(Answer(order.id, error=error))
             return
         fill = self._fills[order.id] = _Fill(order, now + order.sources[0][1].seconds + _GRACE_SECONDS)
-        if self._unfinished or order.receive is None or order.sources[0][1].num_segments > 1:
-            self._track(order)
+        for address, request in order.sources:
+            self._unfinished.note(request, (address, request), address)
         if order.receive is not None:
             self._commands.append(
                 OpenGrant(order.id, order.receive, order.path, order.reports_progress, order.sources[0][1].view)
@@ -234,20 +233,6 @@ class FillTable:
         else:
             self._move(fill, FillEvent.CLOSED)
             self._call(fill, None)
-
-    def _track(self, order: Fill, *, has_failed: bool = False) -> None:
-        for address, request in order.sources:
-            # Skip RETURN messages, which only report that a NIXL read has ended. They do not change what this method tracks:
-            # whether a prefill rank should expect more requests for a prompt's KV.
-            if request.action is Action.RETURN:
-                continue
-            key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
-            has_more = request.action is Action.WATCH or (order.receive and request.number + 1 < request.num_segments)
-            self._unfinished.pop(key, None)
-            if has_more and not has_failed:
-                self._unfinished[key] = address, request
-        while len(self._unfinished) > _MAX_FILLS:
-            del self._unfinished[next(iter(self._unfinished))]
 
     def _open(self, fill: _Fill, ticket: Ticket) -> None:
         self._move(fill, FillEvent.OPENED)
@@ -343,7 +328,8 @@ class FillTable:
 
     def _fail(self, fill: _Fill, error: KvferryError) -> None:
         self._move(fill, FillEvent.FAILED)
-        self._track(fill.order, has_failed=True)
+        for address, request in fill.order.sources:
+            self._unfinished.forget(request, address)
         self._commands += [CancelCall(fill.order.id, source) for source in fill.pending]
         fill.pending = {}
         if fill.state is FillState.GONE:

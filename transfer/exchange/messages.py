@@ -110,6 +110,7 @@ class Action(IntEnum):
     NOTIFY = 3
     DECLINE = 4
     RENEW = 5
+    """Keep the KV for longer. With ``load_tokens``, the decode rank has queued its load, and the KV is freed if it is lost."""
     RETURN = 6
     """Report that the decode rank has finished reading the prefill rank's blocks by NIXL."""
     FINISH = 7

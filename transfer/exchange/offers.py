@@ -168,6 +168,7 @@ class OfferTable:
 
     def _take_renew(self, action: Renew) -> None:
         if (offer := self._book.by_name.get(action.name)) is not None:
+            offer.calls.append(action.call)
             self._book.renew(offer)
         self._outbox.respond(action.call, Answer())
 
@@ -176,6 +177,9 @@ class OfferTable:
             if send.offer is not None and not send.offer.is_closed:
                 send.offer.is_aborted = True
             self._book.abandon(send, make_receiver_error(send.request.name))
+        elif event.name and (offer := self._book.by_name.get(event.name)) and event.call in offer.calls:
+            offer.is_aborted = True
+            self._book.close(offer, make_receiver_error(event.name))
 
     def _expire(self, _: Tick) -> None:
         for send in self._requests.list_overdue():

@@ -15,7 +15,7 @@ from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import Namespace
 from kvferry.transfer.exchange.messages import Answer, ToRank
-from kvferry.types import BlockId, DevicePath
+from kvferry.types import BlockId, DevicePath, RequestId
 
 __all__ = [
     "TRANSITIONS",
@@ -74,7 +74,10 @@ TRANSITIONS: dict[tuple[SendState, SendEvent], SendState] = {
 
 
 class Cancelled(Struct, frozen=True):
+    """The decode rank has aborted or is lost. With the hand-off's ``name``, ``call`` may be one that is already answered."""
+
     call: int
+    name: RequestId | None = None
 
 
 class PushEnded(Struct, frozen=True):

@@ -27,11 +27,11 @@ from kvferry.transfer.exchange.rates import Rates
 T = TypeVar("T")
 
 # Shorter parts would let a short hand-off start sooner, but each costs both sidecars CPU time.
-_PART_SECONDS = 0.03
+_PART_SECONDS = 0.02
 _MIN_PART_BYTES = 1 << 20
 # The parts in flight must outlast a stall of either host. They grow after each stall, and shrink again with each delivery.
 _MAX_PART_SECONDS = 0.24
-_GROWTH = 1.5
+_GROWTH = 1.7
 _DECAY = 0.97
 # Parts are sized for this multiple of a slow peer's rate. Smaller ones would themselves keep it slow.
 _HEADROOM = 2
@@ -229,6 +229,11 @@ class Turns(Generic[T]):
         num_peers = len({each.peer for each in self._active})
         rate = min(self._rates.get_limit(peer), self._rates.capacity / min(num_peers, _MAX_SHARERS))
         return _OVERDUE * (num_bytes / rate + self._part_seconds)
+
+
+def is_tiny(num_bytes: int) -> bool:
+    """Return whether a hand-off is smaller than any part. If it is also alone, it needs no turn."""
+    return num_bytes < _MIN_PART_BYTES
 
 
 def _competes(first: Turn[T], second: Turn[T]) -> bool:

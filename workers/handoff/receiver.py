@@ -19,7 +19,7 @@ from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
-from kvferry.transfer.exchange.turns import Turn, Turns
+from kvferry.transfer.exchange.turns import Turn, Turns, is_tiny
 from kvferry.types import BlockId, DevicePath, RequestId
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.slots import Lease, Purpose
@@ -35,7 +35,7 @@ _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 _RETRY_SECONDS = 0.1
 _MAX_PEERS = 4096
 # Small parts cost CPU time and help only if loads compete. If none have for a while, this many make one request.
-_MAX_IDLE_PARTS = 8
+_MAX_IDLE_PARTS = 12
 _CONTENTION_SECONDS = 60.0
 # A request is too recent to have kept the link busy if its age is below this fraction of the time that a response takes.
 _RECENT = 0.1
@@ -80,6 +80,7 @@ class Incoming(Struct, eq=False):
         timer: Set if the speed of this load is measured.
         demand: If it is None, the load does not wait for its turn.
         idle_since: Since when it has had nothing in flight, although its prefill has ended.
+        unannounced: Its requests, for telling the prefill ranks if it has to wait before it sends any.
     """
 
     name: RequestId
@@ -105,6 +106,7 @@ class Incoming(Struct, eq=False):
     demand: Demand | None = None
     turn: Turn[Incoming] | None = None
     idle_since: float = math.inf
+    unannounced: Sources = ()
 
 
 class _Segment(Struct, eq=False):
@@ -244,7 +246,12 @@ class Receiver:
         arrives layer by layer, and only its sender orders it.
         """
         request = demand.request
-        if any(other.demand and other.demand.request.name != request.name for other in self._loads):
+        is_alone = len(self._loads) == 1
+        if is_alone and is_tiny(demand.num_blocks * self._block_bytes):
+            if not self._memory.max_blocks:
+                load.watched = ()
+            return
+        if not is_alone and any(other.demand and other.demand.request.name != request.name for other in self._loads):
             self._contended_at = self._now()
         if load.watched and not self._memory.max_blocks:
             is_short = demand.num_blocks <= MAX_CREDITS * self._count_part_blocks(demand.peer)
@@ -302,16 +309,17 @@ class Receiver:
         if not (self._memory.max_blocks or load.turn.peer in self._splitting_peers):
             return load.plan.num_left
         num_blocks = self._count_part_blocks(load.turn.peer)
-        max_unsplit_parts = MAX_CREDITS if self._is_contended() else _MAX_IDLE_PARTS
-        if not load.segments and load.plan.num_left <= max_unsplit_parts * num_blocks:
+        num_idle_blocks = self._count_part_blocks(load.turn.peer, _MAX_IDLE_PARTS)
+        max_unsplit = MAX_CREDITS * num_blocks if self._is_contended() else num_idle_blocks
+        if not load.segments and load.plan.num_left <= max_unsplit:
             return load.plan.num_left
         if load.num_credits >= MAX_CREDITS and not self._is_contended():  # It was not the first of a burst.
-            return _MAX_IDLE_PARTS * num_blocks
+            return num_idle_blocks
         # Equal parts that start together also end together, and would leave the link idle until the next ones arrive.
         return max(1, num_blocks * (len(load.segments) + 1) // MAX_CREDITS)
 
-    def _count_part_blocks(self, peer: Hashable) -> int:
-        return max(1, self._turns.choose_part_bytes(peer) // self._block_bytes)
+    def _count_part_blocks(self, peer: Hashable, num_parts: int = 1) -> int:
+        return max(num_parts, num_parts * self._turns.choose_part_bytes(peer) // self._block_bytes)
 
     def _is_contended(self) -> bool:
         return bool(self._turns.waiting) or self._now() - self._contended_at <= _CONTENTION_SECONDS
@@ -352,6 +360,15 @@ class Receiver:
         is_waiting = awaits_slots or turn in self._turns.waiting
         if is_waiting and load.promised is None and not turn.bytes_in_flight:
             load.idle_since = min(load.idle_since, now)
+            if load.unannounced and load.error is None:
+                self._announce(load, turn)
+
+    def _announce(self, load: Incoming, turn: Turn[Incoming]) -> None:
+        """Tell the prefill ranks that a load is queued here, so that they free its KV if this rank is lost."""
+        to_renewal = partial(replace, action=m.Action.RENEW, load_tokens=turn.num_tokens, is_redundant=False)
+        renewals = tuple([(address, to_renewal(request)) for address, request in load.unannounced])
+        load.unannounced = ()
+        self._outbox.post(m.Fill(new_key(), renewals))
 
     def _begin_part(self, segment: _Segment, turn: Turn[Incoming]) -> None:
         segment.part_bytes = segment.credit.num_slots * self._block_bytes
@@ -432,11 +449,12 @@ class Receiver:
         wanted = Receive(name, len(table) * size, table, len(before) * size, credit.sources[0][1].seconds)
         num_bytes = len(slots) * self._block_bytes * load.checks_size
         is_first = not segment.number
+        load.unannounced = ()
         segment.fill = new_key()
         self._fills[segment.fill] = segment
         reports_grant = load.on_opened is not None
         segment.posted_at = self._now()
-        segment.may_await_prefill = load.turn is None or load.promised is not None
+        segment.may_await_prefill = load.promised is not None or (load.turn is None and credit.sources[0][1].early)
         sources = credit.sources if load.turn is None else self._stamp_requests(segment, load.turn)
         self._outbox.post(
             m.Fill(segment.fill, sources, wanted, num_bytes, is_first, reports_grant, reports_progress=credit.has_segments)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -17,7 +18,8 @@ from kvferry.errors import KvferryError, ProtocolError, Reason
 from kvferry.node import Refusal
 from kvferry.proto.codec.handoff import decode_ticket
 from kvferry.transfer.exchange.channel import Channel, Watchdog
-from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Ping, Submit
+from kvferry.transfer.exchange.messages import Answer, Call, Cancel, Ping, Request, Submit
+from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_client_in_steps
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, read_frame, set_options
 from kvferry.transfer.protocol.steps import Steps, wait_for_frame
@@ -88,13 +90,14 @@ class Callers:
 
 
 class _Caller:
-    """The hand-off channel from one peer sidecar. Closing it cancels that peer's requests."""
+    """The hand-off channel from one peer sidecar. Closing it cancels that peer's requests and unfinished hand-offs."""
 
     def __init__(self, sock: socket.socket, cipher: Cipher | None, submit: Submit, forget: Callable[[_Caller], None]) -> None:
         self._submit = submit
         self._forget = forget
-        # Maps the ID of each call in flight to the function that cancels it, once it has started.
-        self._calls: dict[int, list[Callable[[], object]]] = {}
+        # Maps the ID of each call in flight to its request and the function that cancels it, once it has started.
+        self._calls: dict[int, tuple[Request, list[Callable[[], object]]]] = {}
+        self._unfinished = Unfinished[list[Callable[[], object]]]()
         self._lock = threading.Lock()
         self._channel = Channel(sock, Call | Cancel | Ping, self._receive, self.close, cipher)
         self._channel.send([Ping()])
@@ -105,6 +108,8 @@ class _Caller:
         self._forget(self)
         for number in list(self._calls):
             self._cancel(number)
+        for cancel in chain.from_iterable(self._unfinished.list_values()):
+            cancel()
 
     def _receive(self, messages: Sequence[Call | Cancel | Ping]) -> None:
         cohorts: dict[RequestId, set[int]] = {}
@@ -114,7 +119,9 @@ class _Caller:
             elif isinstance(message, Call):
                 if message.id in self._calls:
                     raise ProtocolError(f"call {message.id} is already in flight")
-                cancels = self._calls[message.id] = []
+                cancels: list[Callable[[], object]] = []
+                self._calls[message.id] = message.request, cancels
+                self._unfinished.note(message.request, cancels)
                 cohort = cohorts.setdefault(message.request.name, set()) if _is_sent_at_once(message) else set()
                 cohort.add(message.id)
                 reply = partial(self._reply, message.id, cohort)
@@ -140,8 +147,11 @@ class _Caller:
             self._channel.send([replace(answer, id=number)], bool(cohort and answer.reports))
 
     def _cancel(self, number: int) -> None:
-        for cancel in self._calls.pop(number, ()):
-            cancel()
+        if (call := self._calls.pop(number, None)) is not None:
+            request, cancels = call
+            self._unfinished.forget(request)
+            for cancel in cancels:
+                cancel()
 
 
 def _is_sent_at_once(call: Call) -> bool:

@@ -6,11 +6,12 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import Grant, Ticket
 from kvferry.kvstore.daemon.rpc.connector import Outcomes
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.actions import Finish, Send
+from kvferry.transfer.exchange.actions import Finish, Send, Watch
 from kvferry.transfer.exchange.offers import OfferTable
-from kvferry.transfer.exchange.sends import PushEnded, Respond, Tick
+from kvferry.transfer.exchange.sends import Cancelled, PushEnded, Respond, Tick
 from kvferry.transfer.exchange.serving.completion import find_share
 from kvferry.transfer.exchange.turns import Turns
+from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.types import DevicePath
 from tests.fakes.transfer_engine import GRANT, LAYOUT, REPORT, TICKET
 
@@ -36,6 +37,29 @@ def test_kv_is_released_with_its_last_reader(num_readers):
         commands = table.handle(Finish(reader, request), 0)
     assert commands[-1] == m.Released(1)
     assert table.is_empty
+
+
+def test_lost_receiver_ends_only_the_offer_that_it_has_asked_for():
+    table = open_table(key=1)
+    watch = m.Request("prompt", m.Action.WATCH, num_blocks=1)
+    table.handle(Watch(1, watch), 0)
+    table.handle(m.Offer(2, "prompt", (1,)), 0)
+    table.handle(m.Pages(2, 0, 1, m.PageState.READY, (0,)), 0)
+    table.handle(Watch(2, watch), 0)
+    assert table.handle(Cancelled(1, "prompt"), 0) == []
+    [released] = table.handle(Cancelled(2, "prompt"), 0)
+    assert released.key == 2
+    assert "the receiver of prompt" in str(released.error)
+
+
+@pytest.mark.parametrize("last", [{}, {"number": 1, "num_segments": 2, "reader": 1}, {"action": m.Action.FINISH}])
+def test_receiver_that_has_sent_its_last_request_may_leave_before_the_other_readers(last):
+    unfinished = Unfinished()
+    unfinished.note(m.Request("prompt", m.Action.WATCH), "watch")
+    unfinished.note(m.Request("prompt", m.Action.RETURN), "return")
+    assert unfinished.list_values() == ["watch"]
+    unfinished.note(m.Request("prompt", **last), "last")
+    assert unfinished.list_values() == []
 
 
 def test_the_smallest_missing_share_keeps_a_handoff_open():
@@ -80,6 +104,7 @@ def test_the_response_that_completes_a_handoff_waits_for_its_metadata():
 
 async def test_request_starts_out_of_turn_before_it_could_time_out_and_the_router_learns_of_both_waits(monkeypatch):
     monkeypatch.setattr(Turns, "choose_part_bytes", lambda *_: 1)
+    monkeypatch.setattr("kvferry.transfer.exchange.turns._MIN_PART_BYTES", 1)
     table = OfferTable(TICKET.target, LAYOUT, 0)
     for key, name in enumerate("abc"):
         table.handle(m.Offer(key, name, (1,)), 0)

@@ -61,7 +61,7 @@ def test_load_is_one_request_unless_it_is_long_or_loads_have_recently_competed()
     assert count_requests(1, "c", "d") > 8
     assert count_requests(2, "e") > 8
     assert count_requests(100, "f") == 1
-    assert count_requests(101, "g", num_blocks=64) == 7
+    assert count_requests(101, "g", num_blocks=64) == 6
 
 
 @pytest.mark.parametrize("stall_seconds", [0.1, 0.2])

@@ -89,7 +89,7 @@ class Deliveries:
         """Confirm a request that has all its KV, or have its supplier start on the next part if it is its turn."""
         if send.cursor >= ticket.grant.tokens:
             self._confirm(send, offer, ticket)
-        elif self._queue.admit(send, offer, ticket):
+        elif self._queue.admit(send, offer, ticket, is_alone=len(self._requests.by_call) == 1):
             self._supply(send, offer, ticket)
             if send.state in (SendState.PUSHING, SendState.STAGING):
                 self._queue.begin_part(send)

@@ -9,7 +9,7 @@ from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord, Waiters
-from kvferry.transfer.exchange.turns import Turn, Turns
+from kvferry.transfer.exchange.turns import Turn, Turns, is_tiny
 
 # A grant's deadline cannot be extended, so a request waits for its turn only while this fraction of its timeout is left.
 _MIN_TIME_LEFT = 2 / 3
@@ -24,15 +24,17 @@ class SendQueue:
         self._token_bytes = max(1, layout.block_bytes // layout.block_tokens)
         self._outbox = outbox
 
-    def admit(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> bool:
+    def admit(self, send: SendRecord, offer: OfferRecord, ticket: Ticket, *, is_alone: bool) -> bool:
         """Return whether a request may start on its next part. Otherwise it is held."""
         request = send.request
+        num_bytes = (ticket.grant.tokens - send.cursor) * self._token_bytes
+        if is_alone and not offer.turns and request.num_segments <= 1 and is_tiny(num_bytes):
+            return True
         now = self._outbox.now
         turn = send.turn = send.turn or self._find_turn(send, offer, ticket)
         waiters = turn.owner
         is_late = send.deadline - now < _MIN_TIME_LEFT * request.seconds
         is_exempt = is_late or request.is_owed or request.is_probe or send.ahead is not None
-        num_bytes = (ticket.grant.tokens - send.cursor) * self._token_bytes
         if not (is_exempt or self.turns.admit(turn, num_bytes, now)):
             waiters.sends[send] = None
             waiters.since = min(waiters.since, now)
@@ -66,9 +68,10 @@ class SendQueue:
             send.part_bytes = 0
 
     def remove(self, send: SendRecord) -> None:
-        self.end_part(send)
-        if send.turn is not None and send.turn.owner.sends:
-            self._release(send, send.turn)
+        if send.turn is not None:
+            self.end_part(send)
+            if send.turn.owner.sends:
+                self._release(send, send.turn)
 
     def iterate_held(self, *, includes_all: bool) -> Iterator[SendRecord]:
         """Yield the held requests whose turn may have come, in order. With ``includes_all``, then yield the others too."""

@@ -36,6 +36,7 @@ class OfferRecord(Struct, eq=False):
         is_probe: The sidecar itself offers a test pattern, which verifies a GPU-to-GPU path. The rank does not know this offer,
             so ``terms.key`` means nothing, and it is left out of the statistics.
         requested: The decode rank and the segment of each request for KV so far.
+        calls: All requests so far, including the answered ones. They tell this offer from an earlier one of the same name.
         is_direct: Whether all transfers went from GPU to GPU. It is None before the first.
         expects_direct: The same for the requests so far, as the rank has been told.
         is_aborted: Either side ended the hand-off on purpose, so it is not counted as a failure of the link.
@@ -47,6 +48,7 @@ class OfferRecord(Struct, eq=False):
     is_probe: bool = False
     sends: dict[int, SendRecord] = field(default_factory=dict)
     requested: set[tuple[int, int]] = field(default_factory=set)
+    calls: list[int] = field(default_factory=list)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
     reports: list[HandoffReport] = field(default_factory=list)
     turns: dict[object, Turn[Waiters]] = field(default_factory=dict)

@@ -65,6 +65,7 @@ class OpenRequests:
         self.apply(send, SendEvent.OFFERED)
         send.offer = offer
         offer.sends[send.call] = send
+        offer.calls.append(send.call)
 
     def end_push(self, send: SendRecord) -> None:
         """Record that a request's transfer no longer reads its source."""

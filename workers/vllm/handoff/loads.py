@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -100,6 +99,13 @@ class _Loading(Struct, eq=False):
         return self.has_ended
 
 
+def _list_routes(layout: Layout, topology: Topology, tp_size: int, pp_size: int) -> list[dict[str, Any]]:
+    """Return the fields that address each of this rank's requests to a prefill engine of these sizes."""
+    mapping = Routes(layout.total_heads, tp_size, layout.tp_size)
+    routes = plan_routes(mapping, layout.tp_rank, topology.pp_rank, topology.pp_size, pp_size)
+    return [route._asdict() for route in routes]
+
+
 class Loads:
     """Runs one rank's incoming hand-offs.
 
@@ -120,6 +126,7 @@ class Loads:
         self._layout = layout
         self._shards = shards
         self._topology = topology
+        self._find_routes = lru_cache(partial(_list_routes, layout, topology))
         self._loading: dict[RequestId, _Loading] = {}
         # Passes ended loads to the engine thread as (load, whether it succeeded, whether vLLM must recompute the prompt). An
         # entry of None only wakes that thread.
@@ -131,8 +138,11 @@ class Loads:
 
     def wait(self, seconds: float) -> None:
         """Block for up to ``seconds``, until a load has ended or another thread calls :meth:`wake`."""
-        with suppress(Empty):
-            self._ended.put(self._ended.get(timeout=seconds))
+        try:
+            outcome = self._ended.get(timeout=seconds)
+        except Empty:
+            return
+        self._ended.put(outcome)
 
     def wake(self) -> None:
         """Wake the engine thread if it is waiting for a load to end. Any thread may call this."""
@@ -236,7 +246,9 @@ class Loads:
                 on_opened = None if loading.prefix is None else partial(loading.prefix.follow, self._runtime, load.request)
                 on_end = partial(self._end_part, loading)
                 on_held = partial(self._hold, loading)
-                parts.append(Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held, demand=demand))
+                part = Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held, demand=demand)
+                part.unannounced = sources
+                parts.append(part)
         except Exception as error:  # noqa: BLE001 - vLLM waits for a result, whatever the failure
             loading.error = error
         self._engine.run(self._begin, loading, parts)
@@ -245,7 +257,6 @@ class Loads:
         layout = self._layout
         shards = self._shards
         source = load.source
-        topology = self._topology
         size = layout.block_tokens
         num_blocks = len(load.blocks)
         num_cached = load.cached_tokens // size
@@ -256,9 +267,8 @@ class Loads:
         if shards.is_cut:
             by_shard = [((address, ask(part=part)),) for address, part in shards.sources(source.addresses)]
             return [(BlockCredits(shards.blocks(load.blocks, n), each, max_blocks), each) for n, each in enumerate(by_shard)]
-        mapping = Routes(layout.total_heads, source.tp_size, layout.tp_size)
-        routes = plan_routes(mapping, layout.tp_rank, topology.pp_rank, topology.pp_size, source.pp_size)
-        sources = tuple([(source.addresses[route.rank], ask(**route._asdict())) for route in routes])
+        routes = self._find_routes(source.tp_size, source.pp_size)
+        sources = tuple([(source.addresses[route["rank"]], ask(**route)) for route in routes])
         return [(BlockCredits(load.blocks, sources, max_blocks), sources)]
 
     def _plan_packed(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
