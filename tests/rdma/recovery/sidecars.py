@@ -107,12 +107,12 @@ async def transfer(kind, sender, receiver):
 class Sidecars(tuple):
     __slots__ = ()
 
-    async def expect_rdma(self, *rails):
-        """Require every kind of transfer, in both directions, to use RDMA on exactly ``rails`` within the rule's time."""
+    async def expect_rdma(self, *rails, senders=(0, 1), seconds=RULE_SECONDS):
+        """Require every kind of transfer from the hosts ``senders`` to use RDMA on exactly ``rails`` within ``seconds``."""
         started = time.monotonic()
-        pending = dict.fromkeys(itertools.product(OVER_RDMA, range(2)))
+        pending = dict.fromkeys(itertools.product(OVER_RDMA, senders))
         while True:
-            is_last_round = time.monotonic() >= started + RULE_SECONDS
+            is_last_round = time.monotonic() >= started + seconds
             for kind, host in tuple(pending):
                 path = await transfer(kind, self[host], self[1 - host])
                 ports = await self[host].list_used_ports(kind)
@@ -121,9 +121,9 @@ class Sidecars(tuple):
                     del pending[kind, host]
             if not pending:
                 break
-            assert not is_last_round, f"not on RDMA after {RULE_SECONDS:g} s: {pending}"
+            assert not is_last_round, f"not on RDMA after {seconds:g} s: {pending}"
             elapsed = time.monotonic() - started
-            await asyncio.sleep(min(1.0 + elapsed / 4, RULE_SECONDS - elapsed))
+            await asyncio.sleep(min(1.0 + elapsed / 4, seconds - elapsed))
         print(f"all transfers use RDMA after {time.monotonic() - started:.1f} s")
         await eventually(self._has_no_quarantine, "no block is quarantined", RULE_SECONDS)
 

@@ -13,6 +13,12 @@ import pytest
 from tests.rdma.recovery.sidecars import start_sidecars
 from tests.support import released
 
+_RELEASED_RECOVERY_SECONDS = 100.0
+"""Release 0.4 does not test routes. It retries a port after 5, 10, 20 and 40 s, each up to 5 s late on an idle link.
+
+The first retry can precede the device's return, and in a busy guest a later one can miss its handshake timeout of 1 s.
+"""
+
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
@@ -37,4 +43,5 @@ async def test_both_rails_to_a_previous_release_peer_recover_after_a_local_devic
         await sidecars.expect_rdma(*rails)
         rails[0][0].delete_device()
         rails[0][0].create_device()
-        await sidecars.expect_rdma(*rails)
+        await sidecars.expect_rdma(*rails, senders=[0])
+        await sidecars.expect_rdma(*rails, senders=[1], seconds=_RELEASED_RECOVERY_SECONDS)
