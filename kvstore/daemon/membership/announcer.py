@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import cast
 
 from kvferry.common.backoff import double_delay
 from kvferry.common.supervisor import essential, restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
+from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.directory.contents import Contents
@@ -203,4 +205,18 @@ class Reporter:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:
             return 0.0
+        return await self._choose_pause(latency, (report.stored or report.removed)[0])
+
+    async def _choose_pause(self, latency: float, key: BlockKey) -> float:
+        """Return the seconds to pause after a large report that took ``latency`` seconds.
+
+        Peers cannot find new blocks during a pause. Before a long one, a lookup of ``key`` therefore checks that the directory
+        is busy, because this process may just have waited for a CPU.
+        """
+        now = asyncio.get_running_loop().time
+        if latency**2 / _BUSY_LATENCY_SECONDS > _REPORT_SECONDS:
+            started = now()
+            with suppress(KvferryError):
+                await self._directory.locate((key,))
+                latency = min(latency, now() - started)
         return min(latency**2 / _BUSY_LATENCY_SECONDS, _MAX_PAUSE_SECONDS)

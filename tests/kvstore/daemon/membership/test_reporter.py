@@ -183,3 +183,30 @@ async def test_node_with_a_large_disk_does_not_resync_in_a_loop_while_the_direct
     for _ in range(20):
         await reporter._work()
     assert len(directory.reports) == 4
+
+
+@pytest.mark.parametrize(("lookup_seconds", "num_reports"), [(0.0, 2), (0.7, 1)], ids=["starved sidecar", "busy directory"])
+async def test_slow_report_delays_the_next_only_if_lookups_are_slow_too(monkeypatch, lookup_seconds, num_reports):
+    clock = ManualClock()
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", clock.now)
+
+    class Slow(Watched):
+        async def report(self, report):
+            clock.advance(0.7)
+            return await super().report(report)
+
+        async def locate(self, keys):
+            clock.advance(lookup_seconds)
+            return await super().locate(keys)
+
+    directory = Slow()
+    await directory.announce(NODE, 60)
+    pool = BlockPool(1024)
+    reporter = Reporter(directory, NODE.address, lambda: pool)
+    await reporter._work()
+    directory.reports.clear()
+    keys = [BlockKey(number.to_bytes(16)) for number in range(1024)]
+    pool.seal(OwnerId("o"), pool.acquire(OwnerId("o"), (), len(keys), None, 0.0).blocks, keys)
+    for _ in range(4):
+        clock.advance(await reporter._work())
+    assert len(directory.reports) == num_reports
