@@ -72,6 +72,11 @@ class Policy(ABC):
         stored again.
         """
 
+    def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
+        """Do :meth:`count_miss` for the first key of each of several values."""
+        for head in heads:
+            self.count_miss((head,), 0)
+
     def expect_values(self) -> None:  # noqa: B027 - optional
         """Tell the policy that a client is storing a value, a byte string that spans several blocks.
 

@@ -7,6 +7,7 @@ timestamp: any older copy of the value is stale.
 from __future__ import annotations
 
 import mmap
+from collections.abc import Sequence
 from struct import Struct
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ FROM_PEER = 0
 FROM_EARLIER_RUN = 1
 """The origin of a put or delete that this sidecar logged before it restarted. Higher numbers identify local pools."""
 
+_MIN_ARRAY_KEYS = 32  # Fewer keys are looked up faster one by one.
 _ORIGIN = 3
 _PREVIOUS = 4
 _KEY = Struct("=qq")
@@ -109,6 +111,14 @@ class ChangeLog:
                 return entry[STAMP]
             position = entry[_PREVIOUS]
         return 0
+
+    def find_each(self, heads: Sequence[BlockKey]) -> list[int]:
+        """Return the result of :meth:`find` for each head."""
+        if len(heads) < _MIN_ARRAY_KEYS:
+            return list(map(self.find, heads))
+        words = np.frombuffer(b"".join(heads), np.int64).reshape(-1, STAMP)
+        stamps: list[int] = self._find_all(words).tolist()
+        return stamps
 
     def append(self, head: BlockKey, stamp: int, origin: int) -> None:
         """Add a put or delete, which must be later than any change that the log has for the same value."""

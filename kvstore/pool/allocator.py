@@ -341,8 +341,7 @@ class BlockPool:
     def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
         """Tell :attr:`predictor` and the eviction policy that a request has missed the values with these heads."""
         self.predictor.count_lookup(heads, 0, self._now)
-        for head in heads:
-            self.policy.count_miss((head,), 0)
+        self.policy.count_value_misses(heads)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline at which ``owner``, such as a transfer, loses its blocks.

@@ -9,6 +9,7 @@ first block of each prefix or value there.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -24,7 +25,7 @@ from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
-from kvferry.kvstore.value_heads import Version, read_header, read_version, read_versions, write_stamp, write_stamps
+from kvferry.kvstore.value_heads import Version, get_marker, read_header, read_version, read_versions, write_stamp, write_stamps
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.transfer.regions import Bytes
@@ -231,8 +232,8 @@ class Gate:
     def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> Iterator[tuple[BlockKey, BlockId]]:
         """Yield each of ``heads`` that is in memory and not dead, with its block. The pool must not change meanwhile."""
         store = self._node.last_generation.store
-        for head, block, version in self._read_versions(store, heads):
-            if not self._is_stale(store, head, version, namespace):
+        for head, block, _, is_stale, _ in self._check_each(store, heads, namespace):
+            if not is_stale:
                 yield head, block
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
@@ -309,20 +310,18 @@ class Gate:
     def check_arrivals(self, heads: Sequence[BlockKey], namespace: Namespace, *, is_source_current: bool) -> None:
         """Do :meth:`check_arrival` for several values that have just been cached."""
         store = self._node.last_generation.store
-        for key, block, version in self._read_versions(store, heads):
+        for key, block, version, is_stale, changed_at in self._check_each(store, heads, namespace):
             if version is None:
                 continue
-            if self._is_stale(store, key, version, namespace) or self._is_doubtful(
-                key, version, is_source_current=is_source_current
-            ):
+            if is_stale or self._is_doubtful(key, version, is_source_current=is_source_current):
                 disk = self._node.disk
                 # The copy from the peer may be stale, so evict it. If the local disk may have its own, possibly valid, copy,
                 # evict only from memory (Removal.NEEDED). Otherwise delete the key from both memory and disk (Removal.ASKED).
                 why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
                 _evict(store, key, why)
-            elif version.stamp:
+            elif version.stamp > changed_at:
                 self._order.note_put(key, version.stamp)
-            else:
+            elif not version.stamp:
                 # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown.
                 # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
                 # than it is.
@@ -333,6 +332,38 @@ class Gate:
         blocks = {head: block for head, block in zip(heads, store.find(heads), strict=True) if block is not None}
         versions = read_versions(self._get_arena(), store.layout, list(blocks.values()))
         return zip(blocks, blocks.values(), versions, strict=True)
+
+    def _check_each(
+        self, store: Store, heads: Sequence[BlockKey], namespace: Namespace
+    ) -> Iterator[tuple[BlockKey, BlockId, Version | None, bool, int]]:
+        """Yield each head in memory with its block, its version, whether it is stale, and the stamp of its latest change.
+
+        Most values are no older than anything that could make them stale, and so need no :meth:`_is_stale`.
+        """
+        found = list(self._read_versions(store, heads))
+        if not found:
+            return
+        stored = [head for head, _, _ in found]
+        min_stamp = self._find_safe_stamp(store, stored, namespace)
+        for (head, block, version), changed_at in zip(found, self._order.find_changes(stored), strict=True):
+            is_suspect = version is None or version.alias is not None or version.stamp < min_stamp or version.stamp < changed_at
+            yield head, block, version, is_suspect and self._is_stale(store, head, version, namespace), changed_at
+
+    def _find_safe_stamp(self, store: Store, heads: Sequence[BlockKey], namespace: Namespace) -> float:
+        """Return the stamp from which on neither a floor nor a forgotten change can make one of these values stale."""
+        order = self._order
+        stamp = max(order.puts.own_horizon, order.deletes.own_horizon)
+        if not order.floors:
+            return stamp
+        if order.erased_at and not namespace:  # Each block may have another tenant.
+            return math.inf
+        by_marker = dict(zip(map(get_marker, heads), heads, strict=True))
+        for head in by_marker.values():
+            for floor in order.floors.select(store.weights, hash_tenant(namespace), head):
+                if floor.scope in order.erased_at:  # An erase also depends on when the block was cached.
+                    return math.inf
+                stamp = max(stamp, floor.stamp)
+        return stamp
 
     def _is_stale(self, store: Store, key: BlockKey, version: Version | None, namespace: Namespace) -> bool:
         order = self._order

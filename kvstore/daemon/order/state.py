@@ -142,6 +142,14 @@ class Order:
         """Return the timestamp of a value's latest known put or delete, or 0."""
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
+    def find_changes(self, heads: Sequence[BlockKey]) -> list[int]:
+        """Return the result of :meth:`find_change` for each head."""
+        latest = self.puts.find_each(heads)
+        for changes in (self.deletes, self.late):
+            if changes.end > 1 and any(stamps := changes.find_each(heads)):
+                latest = list(map(max, latest, stamps))
+        return latest
+
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
         """Return the tracker of the client puts and deletes that a disk cache has missed, and create it if needed.
 

@@ -70,6 +70,10 @@ class Adaptive(Policy):
     def count_miss(self, keys: Sequence[BlockKey], num_found: int) -> None:
         self._history.count_miss(keys, num_found, self._now)
 
+    def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
+        visits = self._history.find_visits(heads)
+        super().count_value_misses([head for head, visit in zip(heads, visits, strict=True) if visit])
+
     def expect_values(self) -> None:
         self._history.expect_values()
 

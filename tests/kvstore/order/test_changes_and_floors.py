@@ -32,6 +32,7 @@ def test_change_log_has_every_change_newer_than_the_last_one_it_dropped(capacity
             latest[head] = max(latest[head], stamp)
         for head, stamp in latest.items():
             assert log.find(head) == stamp or log.find(head) < stamp <= log.horizon
+        assert log.find_each(heads) == list(map(log.find, heads))
     assert bool(log.horizon) == (log.start > 1)
 
 
