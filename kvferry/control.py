@@ -196,6 +196,7 @@ class ReadBlocks:
         saved_seconds: Time saved per block by reading instead of recomputing, or None if unknown.
         namespace: The namespace of the keys, as far as the reader knows.
         heads: If ``keys`` are those of several values instead of one chain, the first key of each.
+        idle_seconds: How long the reader waits without progress, or 0 if it only has a deadline.
     """
 
     ticket: Ticket
@@ -204,6 +205,7 @@ class ReadBlocks:
     saved_seconds: float | None = None
     namespace: Namespace = NO_NAMESPACE
     heads: tuple[BlockKey, ...] = ()
+    idle_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

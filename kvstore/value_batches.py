@@ -66,3 +66,11 @@ class HeldValues:
 
     sizes: tuple[int, ...]
     blocks: tuple[BlockId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedValues:
+    """A flag for each head that existed. Unless ``is_done``, a value is in use or the disk is slow, and the client retries."""
+
+    found: bytes
+    is_done: bool

@@ -776,6 +776,50 @@ class CommitValuesResponse(_message.Message):
 Global___CommitValuesResponse: _TypeAlias = CommitValuesResponse  # noqa: Y015
 
 @_typing.final
+class DeleteValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteValuesRequest: _TypeAlias = DeleteValuesRequest  # noqa: Y015
+
+@_typing.final
+class DeleteValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    found: _builtins.bytes
+    """One byte for each key: 1 if it was in memory or on disk, and otherwise 0."""
+    is_done: _builtins.bool
+    """All of the values are durably deleted."""
+    def __init__(
+        self,
+        *,
+        found: _builtins.bytes = ...,
+        is_done: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "is_done", b"is_done"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteValuesResponse: _TypeAlias = DeleteValuesResponse  # noqa: Y015
+
+@_typing.final
 class ListValuesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2459,6 +2503,7 @@ class ReadBlocksRequest(_message.Message):
     BACKGROUND_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     HEADS_FIELD_NUMBER: _builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: _builtins.int
     saved_seconds: _builtins.float
     """Estimated time per block saved by reading instead of recomputing, which limits the time spent on disk reads. Absent if the
     caller has no estimate.
@@ -2467,6 +2512,8 @@ class ReadBlocksRequest(_message.Message):
     """No request is waiting for the blocks."""
     namespace: _builtins.str
     """The namespace of the keys."""
+    idle_seconds: _builtins.float
+    """How long the caller waits without progress, or 0 if it only has a deadline."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket:
         """The caller's ticket for the blocks that it lacks."""
@@ -2488,10 +2535,11 @@ class ReadBlocksRequest(_message.Message):
         background: _builtins.bool = ...,
         namespace: _builtins.str = ...,
         heads: _abc.Iterable[_builtins.bytes] | None = ...,
+        idle_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "background", b"background", "heads", b"heads", "keys", b"keys", "namespace", b"namespace", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds", "background", b"background", "heads", b"heads", "idle_seconds", b"idle_seconds", "keys", b"keys", "namespace", b"namespace", "saved_seconds", b"saved_seconds", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__saved_seconds: _TypeAlias = _typing.Literal["saved_seconds"]  # noqa: Y015
     _WhichOneofArgType__saved_seconds: _TypeAlias = _typing.Literal["_saved_seconds", b"_saved_seconds"]  # noqa: Y015
@@ -2900,7 +2948,7 @@ class AttachResponse(_message.Message):
     membership: _builtins.int
     """With an engine_id, the number that names the engine's holds for as long as any of its workers stays attached."""
     batches_values: _builtins.bool
-    """The pool serves LeaseValues, ReserveValues and CommitValues. Its framed socket carries them, ProbeBlocks and DeleteBlocks."""
+    """The pool serves LeaseValues and the other batch calls. Its framed socket carries them, ProbeBlocks and DeleteBlocks."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property

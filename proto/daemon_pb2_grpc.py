@@ -1101,6 +1101,11 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.FromString,
                 _registered_method=True)
+        self.DeleteValues = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/DeleteValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.FromString,
+                _registered_method=True)
         self.ListValues = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/ListValues',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
@@ -1269,6 +1274,13 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteValues(self, request, context):
+        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListValues(self, request, context):
         """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed.
         """
@@ -1390,6 +1402,11 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.CommitValues,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.SerializeToString,
+            ),
+            'DeleteValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.SerializeToString,
             ),
             'ListValues': grpc.unary_unary_rpc_method_handler(
                     servicer.ListValues,
@@ -1970,6 +1987,33 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/CommitValues',
             kvferry_dot_proto_dot_daemon__pb2.CommitValuesRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.CommitValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/DeleteValues',
+            kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

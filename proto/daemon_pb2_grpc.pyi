@@ -374,6 +374,8 @@ class AttachmentServiceStub:
     """Hold new blocks for each value whose head is neither in memory nor on disk."""
     CommitValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]
     """Cache the written values under the keys that their headers give, and release the owner's blocks."""
+    DeleteValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.DeleteValuesRequest, _daemon_pb2.DeleteValuesResponse]
+    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
     ListValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
@@ -436,6 +438,8 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Hold new blocks for each value whose head is neither in memory nor on disk."""
     CommitValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]  # type: ignore[assignment]
     """Cache the written values under the keys that their headers give, and release the owner's blocks."""
+    DeleteValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.DeleteValuesRequest, _daemon_pb2.DeleteValuesResponse]  # type: ignore[assignment]
+    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
     ListValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]  # type: ignore[assignment]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
@@ -621,6 +625,14 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.CommitValuesResponse, _abc.Awaitable[_daemon_pb2.CommitValuesResponse]]:
         """Cache the written values under the keys that their headers give, and release the owner's blocks."""
+
+    @_abc_1.abstractmethod
+    def DeleteValues(
+        self,
+        request: _daemon_pb2.DeleteValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.DeleteValuesResponse, _abc.Awaitable[_daemon_pb2.DeleteValuesResponse]]:
+        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
 
     @_abc_1.abstractmethod
     def ListValues(

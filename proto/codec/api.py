@@ -14,7 +14,7 @@ from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import Holder, InventoryDigest, Replica
 from kvferry.kvstore.order.messages import Erasure, RecentErase, RemovedValues
-from kvferry.kvstore.value_batches import HeldValues
+from kvferry.kvstore.value_batches import DeletedValues, HeldValues
 from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.node import NodeStatus
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
@@ -144,6 +144,7 @@ DELETE_BLOCKS = _define(_ATTACHMENT, "DeleteBlocks", messages.DELETE_BLOCKS, int
 LEASE_VALUES = _define(_ATTACHMENT, "LeaseValues", values.LEASE_VALUES, HeldValues)
 RESERVE_VALUES = _define(_ATTACHMENT, "ReserveValues", values.RESERVE_VALUES, HeldValues)
 COMMIT_VALUES = _define(_ATTACHMENT, "CommitValues", values.COMMIT_VALUES, tuple[BlockKey, ...])
+DELETE_VALUES = _define(_ATTACHMENT, "DeleteValues", values.DELETE_VALUES, DeletedValues)
 LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 

@@ -58,7 +58,12 @@ _HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {4: api.RECEIVE, 5: api.PUSH, 6
 # Only a sidecar that can share a store pool serves these methods on the framed socket.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
 # Only a sidecar that reports ``batches_values`` serves these.
-_BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {12: api.LEASE_VALUES, 13: api.RESERVE_VALUES, 14: api.COMMIT_VALUES}
+_BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
+    12: api.LEASE_VALUES,
+    13: api.RESERVE_VALUES,
+    14: api.COMMIT_VALUES,
+    16: api.DELETE_VALUES,
+}
 _DELETE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {15: api.DELETE_BLOCKS}
 # Calls of these methods carry a timeout and metadata, and can be cancelled.
 _CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS | _DELETE_METHODS

@@ -31,6 +31,7 @@ RESERVE_VALUES = derive(
     retention_seconds=read_retention,
 )
 COMMIT_VALUES = derive(daemon_pb2.CommitValuesRequest, CommitValues, owner=read_name, heads=_read_heads)
+DELETE_VALUES = derive(daemon_pb2.DeleteValuesRequest, tuple[BlockKey, ...], keys=_read_heads)
 FIND_VALUES = derive(daemon_pb2.FindValuesRequest, FindValues, heads=_read_heads, namespace=read_name)
 FOUND_VALUES = derive(daemon_pb2.FindValuesResponse, tuple[BlockKey, ...], keys=read_keys)
 LOCATE_EACH = derive(directory_pb2.LocateEachRequest, tuple[BlockKey, ...], keys=_read_heads)

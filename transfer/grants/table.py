@@ -158,6 +158,11 @@ class GrantTable:
         entry = self._find(grant, epoch)
         return entry.state is GrantState.GRANTED and not entry.arrivals.has_pages
 
+    def count_missing(self, grant: GrantId) -> int:
+        """Return how many rows and checksums of a transfer have yet to arrive, or 0 if it is unknown."""
+        entry = self._entries.get(grant)
+        return entry.arrivals.num_missing if entry else 0
+
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
         """Return the number of leading layers whose pages have all arrived."""
         return self._find(grant, epoch).arrivals.count_leading_layers()

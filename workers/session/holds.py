@@ -138,8 +138,7 @@ class Hold:
     async def lease_values(self, *, only_sizes: bool) -> tuple[int, ...]:
         """Hold values whose heads are ``self.keys`` for reading. Return each one's size, or a code of ``value_batches``."""
         request = LeaseValues(self._owner, self.keys, self._namespace, self._retention_seconds, only_sizes)
-        seconds = _CALL_SECONDS if len(self.keys) == 1 else 2 * _CALL_SECONDS  # A batch may first be read from a peer.
-        return self._keep(await self._ask_until_admitted(api.LEASE_VALUES, request, seconds))
+        return self._keep(await self._ask_until_admitted(api.LEASE_VALUES, request, 2 * _CALL_SECONDS))
 
     async def reserve_values(self, sizes: Sequence[int], key_salt: str) -> tuple[int, ...]:
         """Reserve blocks for values whose heads are ``self.keys``. Return each one's size, or a code of ``value_batches``."""

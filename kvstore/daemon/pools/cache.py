@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from kvferry.clock import SystemClock
 from kvferry.common.protocol.client_salts import is_client_salt
@@ -22,7 +23,7 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.deletions import Deletions
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.costs import CostModel, ReadCounters
+from kvferry.kvstore.daemon.tiers.costs import Backlog, CostModel, ReadCounters
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeStatus
@@ -68,6 +69,7 @@ class CachePool(BasePool):
         super().__post_init__()
         self.costs = CostModel()
         self.reads = ReadCounters()
+        self.backlogs: WeakValueDictionary[str, Backlog] = WeakValueDictionary()
         self.replicas = 0
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links = KeyLinks(self._is_stored)

@@ -492,6 +492,11 @@ class Store:
         finally:
             self.counted.discard(grant)
 
+    def count_missing(self, grant: GrantId) -> int:
+        """Return how many rows and checksums of an incoming transfer have yet to arrive, or 0 if it is unknown."""
+        with self._lock:
+            return self._grants.count_missing(grant)
+
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
         """Return how many leading layers of an incoming transfer have arrived. Raises StaleGrantError if it has ended."""
         with self._lock:

@@ -19,6 +19,7 @@ from kvferry.handoff import Grant, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication.progress import Patience, request_blocks
 from kvferry.kvstore.pool import prompts
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -113,9 +114,9 @@ async def read(
     node: CachePool, channel: grpc.aio.Channel, lender: NodeAddress | str, wanted: ReadBlocks, seconds: float
 ) -> BlocksRead:
     """Read blocks from the peer ``lender`` and cache them. Nothing is read if the peer has evicted any of them."""
-    response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(lender))
+    response, blocks = await request_blocks(node, channel, str(lender), wanted, seconds, Patience.BACKGROUND)
     if response.report is not None:
-        await store_received(node, wanted.ticket.grant, wanted.keys)
+        node.generation.store.seal_copies(decode_owner(wanted.ticket.grant.request), blocks, wanted.keys)
         node.reads.complete(response.report.path, count_missing(node, wanted.ticket))
     return response
 

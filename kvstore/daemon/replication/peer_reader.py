@@ -23,11 +23,11 @@ from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, name_copy, receiving
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.directory import Directory, Replica
 from kvferry.node import NodeInfo
-from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.stored import MissReason
 from kvferry.types import BlockId, NodeAddress, OwnerId, decode_owner
@@ -38,16 +38,16 @@ log = logging.getLogger(__name__)
 
 _DIRECTORY = "directory"
 _LOCATE_SECONDS = 0.25
+# A client waits for a lookup until the directory's own timeout. After a timeout, it gets only _LOCATE_SECONDS for this long, or
+# until a lookup succeeds, so that a hung directory rarely delays it.
+_DISTRUST_SECONDS = 30.0
 _LISTING_SECONDS = 1.0
 _MAX_PEERS = 3
 # The maximum number of peer reads for one prompt. A peer that has evicted some blocks is asked again for the rest.
 _MAX_READS = 2 * _MAX_PEERS
-# The total time for all peer reads of one prompt. It ends before the restore's own timeout, so that the failure is attributed to
-# the slow peer.
+# The total time for all peer reads of an engine's prompt. It ends before the restore's own timeout, so that the failure is
+# attributed to the slow peer.
 _MAX_SECONDS = RESTORE_SECONDS - 1.0
-# The timeout of a read from a peer is this fixed time, plus the time that its bytes take at the lowest acceptable throughput.
-_BASE_SECONDS = 0.5
-_SLOWEST_BYTES_PER_SECOND = 200e6
 # How long an unresponsive peer is skipped as a source of blocks. If it has crashed, its directory entry can expire meanwhile.
 _COOLDOWN_SECONDS = 3.0
 
@@ -76,6 +76,7 @@ class StripedRead:
     until: float
     namespace: Namespace
     asked: int = 0
+    patience: Patience = Patience.ENGINE
     first_peer: NodeInfo | None = field(default=None, init=False)
     # The ranges of the prefix that peers have sent. Each is keyed by the position in the prefix of the first block that was sent.
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
@@ -109,11 +110,6 @@ class StripedRead:
             self._parts[first].held.close()
 
 
-def compute_timeout(nbytes: int) -> float:
-    """Return the seconds that a peer has to send ``nbytes``."""
-    return _BASE_SECONDS + nbytes / _SLOWEST_BYTES_PER_SECOND
-
-
 class PeerReader:
     """Fills a pool's cache misses by reading the blocks from other sidecars. Event loop only."""
 
@@ -126,22 +122,27 @@ class PeerReader:
         self._numbers = count(1)
         self._listing: dict[NodeAddress, NodeInfo] = {}
         self._listed_at = float("-inf")
+        self._distrusted_until = float("-inf")
         # The time until which each failed peer, or the directory, is skipped.
         self._cooldowns: dict[NodeAddress | str, float] = {}
 
-    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
+    async def bring(
+        self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE, *, is_patient: bool = False
+    ) -> int:
         """Fetch the blocks of ``keys`` from the fastest peers, and return how many leading blocks are now cached locally.
 
-        The first ``stored`` blocks are already cached, and are not fetched.
+        The first ``stored`` blocks are already cached, and are not fetched. With ``is_patient``, the read goes on for as long
+        as it makes progress.
         """
         node = self._node
         store = self._node.generation.store
         if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
             return stored
-        until = self._clock.now() + _MAX_SECONDS
-        offers = await self._find_offers(keys, stored)
+        patience = Patience.CLIENT if is_patient else Patience.ENGINE
+        until = self._clock.now() + (MAX_READ_SECONDS if is_patient else _MAX_SECONDS)
+        offers = await self._find_offers(keys, stored, is_patient=is_patient)
         while True:
-            with closing(StripedRead(store, keys, stored, until, namespace)) as reading:
+            with closing(StripedRead(store, keys, stored, until, namespace, patience=patience)) as reading:
                 try:
                     await self._read_range(reading, stored, len(keys), offers)
                 finally:
@@ -167,8 +168,14 @@ class PeerReader:
                 is_supported = False
             return [Replica(address, len(found)) for address, found in held.items()]
 
-        sources = await self._find_sources(locate) if self._node.lifecycle.takes_work else []
+        sources = await self._find_sources(locate, is_patient=True) if self._node.lifecycle.takes_work else []
         return [(info, held[info.address]) for info, _ in sources] if is_supported else None
+
+    def note_timeout(self, peer: NodeInfo, keys: Sequence[BlockKey], error: DeadlineExceededError) -> None:
+        """Skip a peer for a while, because it has not delivered ``keys``."""
+        self._node.stalls.suspect(peer.endpoint.tcp)
+        self._node.lookups.misses.note(keys, MissReason.PEER_UNREACHABLE, self._clock.now(), f"{peer.address}: {error.what}")
+        self._start_cooldown(peer.address, error)
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Fetch the prompt's blocks [first, end) from peer sidecars, but only as far as that is faster than recomputing."""
@@ -178,7 +185,9 @@ class PeerReader:
         is_large = end - first > reading.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
         offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
-        chosen = plan_stripes(offers, first, pace.computing(), 1 if is_large else _MAX_PEERS)
+        has_alternative = reading.patience is Patience.ENGINE or pace.get_measured()
+        computing = pace.computing() if has_alternative else MAX_READ_SECONDS
+        chosen = plan_stripes(offers, first, computing, 1 if is_large else _MAX_PEERS)
         for peer in {offer.peer.address for offer in offers} - {stripe.peer.address for stripe in chosen}:
             pace.passed_over(peer)
         async with asyncio.TaskGroup() as group:
@@ -192,7 +201,7 @@ class PeerReader:
         """
         started = self._clock.now()
         misses = self._node.lookups.misses
-        if reading.until - started < _BASE_SECONDS or reading.asked >= _MAX_READS:
+        if reading.until - started < reading.patience.compute_timeout() or reading.asked >= _MAX_READS:
             return
         reading.asked += 1
         peer = stripe.peer.address
@@ -226,13 +235,11 @@ class PeerReader:
         keys = reading.keys[first : stripe.end]
         there = stripe.first - first
         request = name_copy("read", node, next(self._numbers))
-        seconds = compute_timeout(len(keys) * reading.store.layout.block_bytes)
-        seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
+        seconds = max(0.0, reading.until - self._clock.now())
         with ExitStack() as held:
             ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace, is_source_current=is_current))
             grant = ticket.grant
             started = self._clock.now()
-            report = None
             num_missing = count_missing(node, ticket)
             # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
             if num_missing:
@@ -243,27 +250,26 @@ class PeerReader:
                 saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)
-                response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(peer.address))
-                report = response.report
-                if report is None:
+                response, blocks = await request_blocks(node, channel, str(peer.address), wanted, seconds, reading.patience)
+                if response.report is None:
                     return max(0, min(response.stored, len(keys) - 1) - there)
-            blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
-            if report is not None:
-                node.costs.read(stripe.peer.address, num_missing, self._clock.now() - started)
-                node.reads.complete(report.path, num_missing)
+                node.costs.read(peer.address, num_missing, self._clock.now() - started)
+                node.reads.complete(response.report.path, num_missing)
+            else:
+                blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
             reading.take(first, there, decode_owner(request), blocks, held.pop_all())
             if not stripe.first:
                 reading.first_peer = stripe.peer
             return len(keys) - there
 
-    async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
+    async def _find_offers(self, keys: Sequence[BlockKey], stored: int, *, is_patient: bool) -> list[Offer]:
         """Return the peers that cache more of the prefix ``keys`` than the ``stored`` local blocks, longest prefix first."""
 
         async def locate() -> list[Replica]:
             # Look up only the missing blocks. A pool evicts a prefix from its end, so a peer that has those has the earlier ones.
             return [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
 
-        sources = await self._find_sources(locate)
+        sources = await self._find_sources(locate, is_patient=is_patient)
         host = self._node.endpoint.host
         pace = self._node.costs
         return [
@@ -271,20 +277,26 @@ class PeerReader:
             for info, blocks in sources[:_MAX_PEERS]
         ]
 
-    async def _find_sources(self, locate: Callable[[], Awaitable[list[Replica]]]) -> list[tuple[NodeInfo, int]]:
+    async def _find_sources(
+        self, locate: Callable[[], Awaitable[list[Replica]]], *, is_patient: bool
+    ) -> list[tuple[NodeInfo, int]]:
         """Make the directory lookup ``locate``, and return the usable peers with their numbers of blocks, best first."""
         now = self._clock.now()
         self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
         if _DIRECTORY in self._cooldowns:
             return []
+        is_trusted = now >= self._distrusted_until
         try:
-            async with asyncio.timeout(_LOCATE_SECONDS):
+            async with asyncio.timeout(RESTORE_SECONDS if is_patient and is_trusted else _LOCATE_SECONDS):
                 replicas = await locate()
                 await self._refresh_listing(replicas, now)
         except (TimeoutError, KvferryError) as error:
             timeout = DeadlineExceededError("the directory lookup timed out")
             self._start_cooldown(_DIRECTORY, error if isinstance(error, KvferryError) else timeout)
+            if is_patient and is_trusted and self._clock.now() - now > _LOCATE_SECONDS:
+                self._distrusted_until = now + _DISTRUST_SECONDS
             return []
+        self._distrusted_until = now
         if not replicas:
             return []
         known = {address: info for address, info in self._listing.items() if self._is_usable(info)}

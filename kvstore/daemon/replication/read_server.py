@@ -16,6 +16,7 @@ from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.values import find_values
 from kvferry.kvstore.daemon.replication.copying import lease_prefix
 from kvferry.kvstore.daemon.replication.peers import same_blocks
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.replication.replicator import Replicator
 from kvferry.kvstore.daemon.tiers.costs import Cost
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
@@ -25,12 +26,12 @@ from kvferry.types import OwnerId
 
 __all__ = ["ReadServer"]
 
-_MAX_READ_SECONDS = 10.0
+_MAX_READ_SECONDS = 10.0  # This limit applies if the reader does not watch its progress.
 _MAX_READS = 32
 # With this many outgoing transfers in flight, the pool counts as busy, so prefixes that peers read from it are replicated sooner.
 # At that load, a 16 MiB read takes 2.4 times as long.
 _BUSY_TRANSFERS = 3
-# Fraction of the reader's deadline that disk reads may use. The rest is left for sending.
+# Fraction of the reader's deadline, and of its wait for progress, that disk reads may use. The rest is left for sending.
 _DISK_SHARE = 0.5
 
 
@@ -82,7 +83,7 @@ class ReadServer:
         disk = None if request.heads else self._disk
         owner = OwnerId(f"{request.ticket.grant.request}/source")
         pushes = self._node.pushes
-        deadline = pushes.clock.now() + min(seconds, _MAX_READ_SECONDS)
+        deadline = pushes.clock.now() + min(seconds, MAX_READ_SECONDS if request.idle_seconds > 0 else _MAX_READ_SECONDS)
         busy = pushes.num_in_flight >= _BUSY_TRANSFERS
         self._num_in_flight += 1
         try:
@@ -121,9 +122,18 @@ class ReadServer:
             taken = 0
             left = deadline - clock.now()
             relay = Relay(self._node, pool, OwnerId(f"{name}/restoring"), request, left, _traffic(request))
+            loop = asyncio.get_running_loop()
+            disk_deadline = loop.time() + left * _DISK_SHARE
+            idle_seconds = _DISK_SHARE * (min(left, request.idle_seconds) if request.idle_seconds > 0 else left)
+
+            def on_progress(num_held: int, num_ready: int) -> None:
+                relay.on_progress(num_held, num_ready)
+                if relay.is_sending and not timeout.expired():
+                    timeout.reschedule(min(disk_deadline, loop.time() + idle_seconds))
+
             try:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(left * _DISK_SHARE), self._disk_lock:
+                    async with asyncio.timeout(idle_seconds) as timeout, self._disk_lock:
                         taken = min(self._room(store), len(keys) - stored)
                         if not taken:
                             return None
@@ -131,10 +141,10 @@ class ReadServer:
                         started = clock.now()
                         wanted = keys[: stored + taken]
                         try:
-                            await disk.bring_for(relay.owner, wanted, stored, relay.on_progress, request.namespace)
+                            await disk.bring_for(relay.owner, wanted, stored, on_progress, request.namespace)
                         finally:
                             num_restored = sum(block is not None for block in store.find(wanted[stored:]))
-                            if num_restored or clock.now() >= started + left * _DISK_SHARE:
+                            if num_restored or clock.now() >= started + idle_seconds:
                                 self._disk_cost.took(max(1, num_restored), clock.now() - started)
                 return await relay.sent()
             finally:
@@ -164,6 +174,10 @@ class Relay:
         self._written = asyncio.Queue[int]()
         self._send = partial(node.pushes.copy, pool, owner, request.ticket, seconds, traffic, self._written)
         self._sending: asyncio.Task[HandoffReport] | None = None
+
+    @property
+    def is_sending(self) -> bool:
+        return self._sending is not None
 
     def on_progress(self, held: int, there: int) -> None:
         """Forward to the peer the blocks that have been read from disk so far.

@@ -38,6 +38,7 @@ from kvferry.kvstore.daemon.replication.peers import (
     find_replica_targets,
     same_blocks,
 )
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.pool import idle, prompts
 from kvferry.layout import FieldDifference, render_differences
@@ -54,7 +55,6 @@ audit = logging.getLogger("kvferry.audit")
 # Prefixes are replicated in steps of this size. One step takes about 0.6 s over loopback TCP while hand-offs limit background
 # traffic to 1/16 of the link.
 _STEP_BYTES = 64 << 20
-_STEP_SECONDS = 10.0
 _MAX_CANDIDATES = 8
 _MAX_AT_ONCE = 4
 
@@ -144,7 +144,7 @@ class Replicator:
         async with rpc.connect(info.control) as channel:
             for end in (*range(step, len(keys), step), len(keys)):
                 wanted = replace(whole, keys=keys[:end])
-                copied += await rpc.call(channel, api.FETCH_BLOCKS, wanted, _STEP_SECONDS, str(info.address))
+                copied += await rpc.call(channel, api.FETCH_BLOCKS, wanted, MAX_READ_SECONDS, str(info.address))
                 yield CopyProgress(end, len(keys), copied)
 
 

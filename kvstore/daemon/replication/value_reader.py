@@ -11,13 +11,13 @@ from itertools import chain, count, pairwise
 
 from kvferry.common.logs import shown
 from kvferry.control import OpenGrant, ReadBlocks
-from kvferry.errors import KvferryError
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.replication.copying import name_copy
-from kvferry.kvstore.daemon.replication.peer_reader import PeerReader, compute_timeout
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
+from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
 from kvferry.kvstore.value_batches import FindValues
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -26,10 +26,9 @@ from kvferry.types import decode_owner
 
 log = logging.getLogger(__name__)
 
-# One transfer has at most this size, so that it meets its timeout on a busy link. The restorer reads larger values.
-_MAX_BYTES = 16 << 20
-# The peer has just responded, so a transfer that takes long is probably on a full link. Starting over would only add to the load.
-_TRANSFER_SECONDS = RESTORE_SECONDS - 1.0
+# One transfer has at most this size, which bounds what a failure loses. With 16 MiB, the fixed cost of each transfer makes reads
+# through shared memory about 40% slower. The restorer reads larger values.
+_MAX_BYTES = 64 << 20
 
 
 class ValueReader:
@@ -50,8 +49,12 @@ class ValueReader:
             peer, held = holders[0]
             try:
                 await self._read(peer, held, namespace, max_blocks)
+            except DeadlineExceededError as error:
+                self._peers.note_timeout(peer, held, error)
             except KvferryError as error:
-                # The restorer tries next, and decides whether the peer has failed. Its shorter reads may succeed on a slow link.
+                if isinstance(error, PeerUnavailableError):
+                    self._node.reads.failed(error.reason)
+                # The restorer tries next, and decides whether the peer has failed.
                 log.debug("cannot read a batch of values: %s", shown(peer=peer.address, error=error))
         listed = set(chain.from_iterable(held for _, held in holders))
         return [head for head in heads if head not in listed]
@@ -62,21 +65,21 @@ class ValueReader:
         layout = store.layout
         is_current = await node.gate.require_source(peer, namespace)
         wanted = FindValues(tuple(heads), namespace, min(max_blocks, _MAX_BYTES // layout.block_bytes))
-        keys = await rpc.call(self._channels.to(peer.control), api.FIND_VALUES, wanted, compute_timeout(0), str(peer.address))
+        channel = self._channels.to(peer.control)
+        keys = await rpc.call(channel, api.FIND_VALUES, wanted, Patience.CLIENT.compute_timeout(), str(peer.address))
         chains = _split_chains(keys, set(heads))
         if not chains or not node.serves(store):
             return
         request = name_copy("values", node, next(self._numbers))
         owner = decode_owner(request)
-        seconds = _TRANSFER_SECONDS
+        seconds = MAX_READ_SECONDS
         grant = node.open_grant(OpenGrant(request, len(keys) * layout.block_tokens, (), seconds, namespace), counts=False)
         try:
             ticket = Ticket(grant, node.address, node.endpoint, layout, store.fingerprint)
             reading = ReadBlocks(ticket, keys, namespace=namespace, heads=tuple(keys[start] for start in chains))
-            response = await rpc.call(self._channels.to(peer.control), api.READ_BLOCKS, reading, seconds, str(peer.address))
+            response, blocks = await request_blocks(node, channel, str(peer.address), reading, seconds, Patience.CLIENT)
             if response.report is None:
                 return
-            blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
             node.reads.complete(response.report.path, len(blocks))
             # A put or another read may have stored some of the values meanwhile.
             stored = {key for key, block in zip(keys, store.find(keys), strict=True) if block is not None}

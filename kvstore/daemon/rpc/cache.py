@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -45,17 +45,20 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
 from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
+from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from kvferry.kvstore.daemon.rpc.values import ValueService, limit_removal
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer, Source
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.value_batches import DeletedValues
 from kvferry.kvstore.value_heads import VALUES_MODEL, Header, ListedValues, ListValues, is_head, read_header
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -63,9 +66,8 @@ from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, reque
 
 __all__ = ["CacheServices"]
 
-# The timeout of a read from a peer whose address the client has given. It is longer than that peer's own limit for serving a
-# read, so that this side does not give up while the peer is still sending.
-_MAX_PULL_SECONDS = 15.0
+# How long one call waits for a read from a peer whose address the client has given. The client's timeout is longer for those.
+_PULL_CALL_SECONDS = 15.0
 _ARENA_REGION = 0
 # The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
 _MAX_LISTED_HEADS = 1 << 15
@@ -89,11 +91,12 @@ class CacheServices:
         self._replicator = replicator = Replicator(node, directory, random)
         peers = PeerReader(node, directory, channels, node.clock, random)
         sources: list[Source] = [source for source in (node.disk, peers, node.objects) if source is not None]
-        self._restorer = Restorer(node, sources, node.disk)
+        self._restorer = Restorer(node, sources, node.disk, peers)
+        self._long_reads = LongReads(self._release_abandoned)
         self._prefetcher = Prefetcher(node, self._restorer)
         restore = partial(self._lease, retries=False)
         reader = ValueReader(node, peers, channels)
-        self._values = ValueService(node, self.members, self._prefetcher, reader, restore, self._release)
+        self._values = ValueService(node, self.members, self._prefetcher, reader, self._long_reads, restore, self._release)
         self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
@@ -116,12 +119,13 @@ class CacheServices:
             (api.EXTEND, self._extend),
             (api.SEAL, self._seal),
             (api.AWAIT_EVICTIONS, lambda *_: evictions.follow()),
-            (api.LEASE, lambda request, _: self._lease(request)),
+            (api.LEASE, self._serve_lease),
             (api.RESERVE, self._reserve),
             (api.RESERVE_PART, self._reserve_part),
             (api.COMMIT, self._commit),
             (api.PROBE_BLOCKS, self._probe_blocks),
             (api.DELETE_BLOCKS, self._delete_blocks),
+            (api.DELETE_VALUES, self._delete_values),
             (api.LIST_VALUES, self._list_values),
             *self._values.handlers,
         ]
@@ -150,6 +154,7 @@ class CacheServices:
         """
         if self.keeper is not None:
             self.keeper.retain(owner)
+        self._long_reads.cancel(owner)
         self._restorer.cancel(owner)
         self._values.cancel(owner)
         self._joint_writes.forget(owner)
@@ -158,6 +163,10 @@ class CacheServices:
     def _release(self, owner: OwnerId) -> None:
         self.forget(owner)
         self._node.pushes.release(owner, self._node.last_generation)
+
+    def _release_abandoned(self, owner: OwnerId) -> None:
+        if self._node.store_or_none is not None:
+            self._release(owner)
 
     async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
         node = self._node
@@ -229,6 +238,16 @@ class CacheServices:
     # The following handlers serve clients that copy already computed blocks into or out of the pool. They do not update the
     # sidecar's estimate of prefill time per block, from which it decides whether to fetch blocks or let the engine recompute
     # them. Copying is so fast that, if it counted as prefill, fetching from a peer would never seem worthwhile.
+
+    async def _serve_lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
+        self._node.require_allocator(engine=False)
+        may_take_long = request.after is None and self._node.generation.store.count_prefix(request.keys) < len(request.keys)
+        if not may_take_long and request.owner not in self._long_reads:
+            return await self._lease(request)
+        seconds = _PULL_CALL_SECONDS if request.source else None
+        blocks = await self._long_reads.serve(request.owner, partial(self._lease, request), seconds)
+        self.members.require(request.owner)
+        return blocks
 
     async def _lease(self, request: Lease, *, retries: bool = True) -> tuple[BlockId, ...]:
         """Serve Lease: restore and hold a cached prefix for reading.
@@ -354,6 +373,20 @@ class CacheServices:
                 where = Where(peer=str(node.address))
                 raise PeerUnavailableError("the delete cannot be recorded on disk", where=where, why=why, hint="Retry.")
         return num_removed
+
+    async def _delete_values(self, keys: tuple[BlockKey, ...], call: rpc.Call) -> DeletedValues:
+        node = self._node
+        found = bytes(node.probe(keys))
+        with suppress(OverloadedError):
+            async with limit_removal():
+                await self._delete_blocks(keys, call)
+                is_done = not any(node.probe(keys))
+                # A value that was in use may be gone only because it was evicted during the wait for the disk. Unlike a delete,
+                # that is not durable.
+                if is_done and node.disk is not None:
+                    await self._delete_blocks(keys, call)
+                return DeletedValues(found, is_done)
+        return DeletedValues(found, is_done=False)
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
@@ -501,7 +534,7 @@ class CacheServices:
     async def _pull(self, request: Lease) -> None:
         """Read the request's missing blocks from the peer that it names, and cache them, if that peer has all of them."""
         node = self._node
-        seconds = _MAX_PULL_SECONDS
+        seconds = MAX_READ_SECONDS
         name = RequestId(f"pull-{request_of(request.owner)}")
         with receiving(node, name, request.keys, seconds, request.namespace) as ticket:
             if count_missing(node, ticket):

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, count
 
 from kvferry.control import Lease
@@ -19,6 +20,7 @@ from kvferry.kvstore.daemon.pools.members import Members
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.pools.values import Found, find_values
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
+from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.value_batches import DEFERRED, EXISTS, MISSING, CommitValues, HeldValues, LeaseValues, ReserveValues
@@ -33,8 +35,7 @@ _ARENA_REGION = 0
 _MAX_SHARE = 1 / 4
 _MAX_BLOCKS = 4096  # This bounds how long a batch of several values blocks the event loop.
 _MAX_RESTORES = 8  # A batch uses at most half of the restorer's concurrency.
-# A call starts no restore after this time, so that its last one ends before the client's timeout. Reading a batch from a
-# peer may take another RESTORE_SECONDS before that.
+# A read starts no restore after this time, so that it does not hold the values that it has restored for long.
 _START_SECONDS = 0.5
 
 _Keys = tuple[BlockKey, ...]
@@ -65,6 +66,7 @@ class ValueService:
         members: Members,
         prefetcher: Prefetcher,
         peers: ValueReader,
+        long_reads: LongReads,
         restore: Callable[[Lease], Awaitable[tuple[BlockId, ...]]],
         release: Callable[[OwnerId], None],
     ) -> None:
@@ -72,6 +74,7 @@ class ValueService:
         self._members = members
         self._prefetcher = prefetcher
         self._peers = peers
+        self._long_reads = long_reads
         self._restore = restore
         self._release = release
         self._waiting: set[OwnerId] = set()
@@ -88,19 +91,27 @@ class ValueService:
 
     async def _lease(self, request: LeaseValues, _: rpc.Call) -> HeldValues:
         """Serve the values that are in memory. Restore others only if there are none, because restores could evict them."""
-        room = self._count_room(request.owner, request.namespace)
+        owner = request.owner
+        room = self._count_room(owner, request.namespace)
         read = _Read(request, room, self._node.clock.now() + _START_SECONDS, dict.fromkeys(request.heads, DEFERRED))
-        found = self._take(read, request.heads, counts=True)
-        if not found.chains and len(request.heads) > 1:
+        found = Found({}, {}, []) if owner in self._long_reads else self._take(read, request.heads, counts=True)
+        if not found.whole:
+            read = await self._long_reads.serve(owner, partial(self._fill_misses, read, found))
+            self._members.require(owner)
+        if request.only_sizes:
+            asyncio.get_running_loop().call_soon(self._release_from, self._node.generation.store, owner)
+        return HeldValues(tuple(read.sizes.values()), () if request.only_sizes else read.blocks)
+
+    async def _fill_misses(self, read: _Read, found: Found) -> _Read:
+        """Restore values for a read that has ``found`` none whole in memory, and return that read."""
+        if not found.chains and len(read.sizes) > 1:
             found = await self._read_from_peers(read)
             read.deadline = self._node.clock.now() + _START_SECONDS
-        if not found.chains:  # Only a value's head has the keys of its other blocks.
+        if not found.chains and DEFERRED in read.sizes.values():  # Only a value's head has the keys of its other blocks.
             found = await self._restore_each(read, {head: (head,) for head, size in read.sizes.items() if size == DEFERRED})
         if found.chains and not found.whole:
             await self._restore_each(read, found.chains)
-        if request.only_sizes:
-            asyncio.get_running_loop().call_soon(self._release_from, self._node.generation.store, request.owner)
-        return HeldValues(tuple(read.sizes.values()), () if request.only_sizes else read.blocks)
+        return read
 
     def _take(self, read: _Read, heads: Sequence[BlockKey], *, counts: bool) -> Found:
         """Hold values that are whole in memory, and enter them in the response.
@@ -131,11 +142,7 @@ class ValueService:
         node = self._node
         request = read.request
         heads = self._list_absent(request.heads)
-        unlisted: list[BlockKey] = []
-        if heads:
-            with self._unless_released(request.owner), suppress(TimeoutError):
-                async with asyncio.timeout(RESTORE_SECONDS):
-                    unlisted = await self._peers.bring(heads, request.namespace, read.room)
+        unlisted = await self._peers.bring(heads, request.namespace, read.room) if heads else []
         found = self._take(read, heads, counts=False)
         missing = self._list_absent(unlisted)
         read.sizes.update(dict.fromkeys(missing, MISSING))
@@ -175,13 +182,12 @@ class ValueService:
 
         async def work() -> None:
             for head, keys in remaining:
-                if len(restored) >= read.room or node.clock.now() > read.deadline or request.owner not in self._waiting:
+                if len(restored) >= read.room or node.clock.now() > read.deadline:
                     return
                 await restore(head, keys)
 
         with held:
-            with self._unless_released(request.owner):
-                await _run_copies(work, min(len(wanted), read.room, _MAX_RESTORES))
+            await _run_copies(work, min(len(wanted), read.room, _MAX_RESTORES))
             return self._take(read, [head for head in wanted if head in restored], counts=False)
 
     def _is_other_version(self, head: BlockKey, block: BlockId, keys: _Keys) -> bool:

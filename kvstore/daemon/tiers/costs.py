@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
+from dataclasses import dataclass
 
 from kvferry.errors import Reason
 from kvferry.node import ReadCount
@@ -124,6 +125,14 @@ class CostModel:
     def saved(self, peer: NodeAddress) -> float | None:
         """Return the seconds per block that reading from ``peer`` saves over prefill, or None until a prefill has been timed."""
         return None if self._computing is None else self._computing - self.reading(peer)
+
+
+@dataclass
+class Backlog:
+    """The total size of the unfinished reads from one peer, and how often a read was seen to make progress."""
+
+    nbytes: int = 0
+    num_arrivals: int = 0
 
 
 class ReadCounters:

@@ -17,6 +17,7 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.types import OwnerId, request_of
@@ -42,6 +43,14 @@ class Source(Protocol):
         """
 
 
+class PeerSource(Protocol):
+    """A source that, with ``is_patient``, bounds its reads by their progress instead of by a timeout."""
+
+    async def bring(
+        self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE, *, is_patient: bool = False
+    ) -> int: ...
+
+
 class Restorer:
     """Loads a request's missing blocks from disk, peers or the object store before the worker gets its blocks. Event loop only.
 
@@ -49,10 +58,13 @@ class Restorer:
     shards that earlier kvferry releases stored separately for each tensor-parallel rank.
     """
 
-    def __init__(self, node: CachePool, sources: Sequence[Source], local: Source | None = None) -> None:
+    def __init__(
+        self, node: CachePool, sources: Sequence[Source], local: Source | None = None, peers: PeerSource | None = None
+    ) -> None:
         self._node = node
         self._sources = sources
         self._local = local
+        self._peers = peers
         self._shards = ShardSource(node)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
@@ -81,6 +93,7 @@ class Restorer:
         Args:
             hits_only: Reserve only the cached prefix, and allocate no blocks for the rest of the prompt.
             waits: Retry while a miss is temporary, because free blocks are lacking or a storage tier is slow or still opening.
+                Reads from peers then do not count toward the timeout.
             named: The block names, if the client derives its keys from names instead of tokens. They serve to find blocks that
                 earlier releases stored separately for each rank.
             skip_objects: Do not read from the object store.
@@ -128,7 +141,9 @@ class Restorer:
                     while True:
                         async with self._turns:
                             num_refusals = store.num_refusals
-                            await self._restore(lease, request, named, hits_only=hits_only, skip_objects=skip_objects)
+                            await self._restore(
+                                lease, request, named, hits_only=hits_only, waits=waits, skip_objects=skip_objects
+                            )
                         if not retries or not would_find_more():
                             break
                         # Release the prefix before waiting, or waiting requests could hold the blocks that each other needs.
@@ -136,7 +151,8 @@ class Restorer:
                         await asyncio.sleep(_RETRY_SECONDS)
             if self._leases.get(owner) != lease:
                 raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
-            if would_find_more():
+            is_behind_other = waits and self._timeouts[lease].expired() and self._find_in_flight(request.keys, count_hits())
+            if is_behind_other or would_find_more():
                 raise _make_busy_error()
             return replace(take(lease), restored=tuple(self._restored.get(lease, ())))
         finally:
@@ -158,7 +174,7 @@ class Restorer:
             self.cancel(owner)
 
     async def _restore(
-        self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, skip_objects: bool
+        self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, waits: bool, skip_objects: bool
     ) -> None:
         """Load the request's missing blocks from disk, peers or object storage, or wait for a request that is loading them.
 
@@ -167,9 +183,9 @@ class Restorer:
         keys = request.keys
         before = -1
         while (stored := self._hold(lease, keys)) > before and self._should_restore(request, stored, hits_only=hits_only):
-            other = next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
+            other = self._find_in_flight(keys, stored)
             if other is None:
-                stored = await self._try_sources(lease, request, stored, skip_objects=skip_objects)
+                stored = await self._try_sources(lease, request, stored, waits=waits, skip_objects=skip_objects)
                 break
             await asyncio.wait({other})
             # Another request was restoring the same blocks. If it was cut short, always try again, which -1 ensures. Otherwise it
@@ -184,7 +200,31 @@ class Restorer:
         ):
             self._hold(lease, keys)
 
-    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int, *, skip_objects: bool) -> int:
+    def _find_in_flight(self, keys: Sequence[BlockKey], stored: int) -> asyncio.Future[None] | None:
+        """Return the future of a running restore that includes the first missing block, if there is one."""
+        if stored == len(keys):
+            return None
+        return next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
+
+    async def _bring(self, source: Source, lease: OwnerId, request: Acquire, stored: int, *, waits: bool) -> int:
+        """Do :meth:`Source.bring`. With ``waits``, the restore's timeout is paused during a read from peers."""
+        peers = self._peers
+        timeout = self._timeouts[lease]
+        now = asyncio.get_running_loop().time
+        seconds_left = (timeout.when() or 0.0) - now()
+        if not waits or peers is None or source is not peers:
+            return await source.bring(request.keys, stored, request.namespace)
+        if seconds_left <= 0:  # The restore has timed out or was cancelled before the peers had their turn.
+            raise _make_busy_error()
+        timeout.reschedule(None)
+        if stored:
+            self._hold(lease, request.keys, MAX_READ_SECONDS)
+        stored = await peers.bring(request.keys, stored, request.namespace, is_patient=True)
+        if timeout.when() is None:  # Otherwise the restore has just been cancelled.
+            timeout.reschedule(now() + seconds_left)
+        return stored
+
+    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int, *, waits: bool, skip_objects: bool) -> int:
         keys = request.keys
         namespace = request.namespace
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -195,7 +235,7 @@ class Restorer:
                     continue
                 if skip_objects and source is self._node.objects:
                     continue
-                if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
+                if stored < len(keys) and await self._bring(source, lease, request, stored, waits=waits) > stored:
                     # If this tier or peer has delivered data that was since replaced, deleted or erased, evict it now, so that
                     # the next one is asked for a newer version.
                     if not stored:
@@ -214,7 +254,7 @@ class Restorer:
             del self._in_flight[done]
             done.cancel()
 
-    def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
+    def _hold(self, lease: OwnerId, keys: Sequence[BlockKey], extra_seconds: float = 0.0) -> int:
         """Protect the blocks of the prefix ``keys`` that are in memory from eviction during a restore, and return their number.
 
         ``lease`` is the ID under which they are reserved. No cache hit is counted until the request takes the blocks after the
@@ -222,7 +262,7 @@ class Restorer:
         """
         # Abort the restore if the worker has detached from the sidecar: reading ``generation`` raises in that case.
         _ = self._node.generation
-        return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
+        return len(self._node.lease(lease, keys, _LEASE_SECONDS + extra_seconds, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
         """Return whether the request has missing blocks to restore, and the pool has room for all the blocks that it needs.

@@ -4,13 +4,13 @@ import runpy
 from pathlib import Path
 
 from kvferry.kvstore.daemon.membership import announcer
-from kvferry.kvstore.daemon.replication import peer_reader
+from kvferry.kvstore.daemon.replication import peer_reader, progress
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 
 if __name__ == "__main__":
     announcer.TTL_SECONDS = 60.0
     peer_reader._LOCATE_SECONDS = 2.0
-    peer_reader._BASE_SECONDS = 2.0
+    progress._BASE_SECONDS = 2.0
     peer_reader._MAX_SECONDS = 5.0
     CostModel.computing = lambda _: 60.0
     runpy.run_path(str(Path(__file__).parents[1] / "memfd_daemon.py"), {}, "__main__")

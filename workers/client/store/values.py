@@ -15,6 +15,7 @@ from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
+from kvferry.kvstore.value_batches import MAX_VALUES
 from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, count_max_keys, probe
@@ -154,9 +155,12 @@ class Values:
         """
         attachment = await self._store.use()
         await self._wait_for_disk(attachment)
-        found = await probe(attachment, heads)
-        await _remove(attachment, [*heads, *aliases], is_strict=True)
-        return found
+        keys = tuple(dict.fromkeys((*heads, *aliases)))
+        found: dict[BlockKey, int] = {}
+        for first in range(0, len(keys), MAX_VALUES):
+            batch = keys[first : first + MAX_VALUES]
+            found.update(zip(batch, await _delete_batch(attachment, batch), strict=True))
+        return [bool(found[head]) for head in heads]
 
     async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
         """Delete a tenant's key-value entries from all sidecars, and return how many the local sidecar deleted.
@@ -237,6 +241,20 @@ async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], re
             return await attachment.ask(method, request)
         except OverloadedError:
             await asyncio.sleep(_MIN_RETRY_SECONDS)
+
+
+async def _delete_batch(attachment: Attachment, heads: tuple[BlockKey, ...]) -> Sequence[int]:
+    """Delete values durably, and return whether the sidecar had each."""
+    found: Sequence[int]
+    if attachment.attached.batches_values:
+        deleted = await attachment.ask(api.DELETE_VALUES, heads)
+        found = deleted.found
+        if deleted.is_done:
+            return found
+    else:
+        found = await probe(attachment, heads)
+    await _remove(attachment, heads, is_strict=True)
+    return found
 
 
 async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:

@@ -12,6 +12,7 @@ from kvferry.config import PathPolicy
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication import progress
 from kvferry.kvstore.daemon.tiers import restorer as restoring
 from tests.support.daemons import LocalDaemon, all_free, directory_server, eventually
 
@@ -21,7 +22,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shared machine may stand still for longer than a neighbour is given: who answers at all is waited for."""
     monkeypatch.setattr(GrpcDirectory.__init__, "__defaults__", (30.0,))
     monkeypatch.setattr(neighbours, "_LOCATE_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 30.0)
+    monkeypatch.setattr(progress, "_BASE_SECONDS", 30.0)
     monkeypatch.setattr(neighbours, "_MAX_SECONDS", 60.0)
     monkeypatch.setattr(restoring, "RESTORE_SECONDS", 61.0)
     monkeypatch.setattr(restoring, "_LEASE_SECONDS", 62.0)

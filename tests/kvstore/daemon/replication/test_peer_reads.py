@@ -22,6 +22,7 @@ from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication import progress
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
@@ -74,7 +75,7 @@ def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         return await lend(lender, *request)
 
     monkeypatch.setattr(ReadServer, "lend", lends)
-    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
+    monkeypatch.setattr(progress, "_BASE_SECONDS", 2.0)
     return names
 
 
@@ -122,7 +123,7 @@ async def test_peer_connection_that_opens_after_its_read_timed_out_is_used_by_th
         await store(source, "chat", KEYS[:4], seed=1)
         PLACES.append(Replica(there.node.address, 4))
         with monkeypatch.context() as hurried:
-            hurried.setattr(neighbours, "_BASE_SECONDS", 1.0)
+            hurried.setattr(progress, "_BASE_SECONDS", 1.0)
             hurried.setattr(neighbours, "_MAX_READS", 1)
             assert (await worker.acquire(OwnerId("first"), 4, KEYS[:4])).cached_blocks == 0
         await eventually(lambda: asyncio.to_thread(there.node.generation.engine.is_linked, here.node.address), "linked")
@@ -235,9 +236,9 @@ async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypat
     """However long its blocks might take by themselves."""
     hanging = asyncio.Event()
     monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
-    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
+    monkeypatch.setattr(progress, "_BASE_SECONDS", 2.0)
     monkeypatch.setattr(neighbours, "_MAX_SECONDS", 2.5)
-    monkeypatch.setattr(neighbours, "_SLOWEST_BYTES_PER_SECOND", 1.0)
+    monkeypatch.setattr(progress, "_SLOWEST_BYTES_PER_SECOND", 1.0)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
@@ -416,7 +417,7 @@ async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, 
                 raise PeerUnavailableError("it was killed")
             return answer
 
-        monkeypatch.setattr(neighbours, "rpc", SimpleNamespace(call=answered))
+        monkeypatch.setattr(progress, "rpc", SimpleNamespace(call=answered))
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
         store_here = here.node.generation.store
         async with asyncio.timeout(30):

@@ -24,7 +24,7 @@ from kvferry.workers.session.holds import Hold
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing import markers
 from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
-from tests.workers.conftest import SPEC, run, wait_until
+from tests.workers.conftest import SPEC, random_kv, run, wait_until
 
 OLD = make(2 * BLOCK, 1)
 NEW = make(2 * BLOCK, 2)
@@ -41,7 +41,7 @@ def join(start_sidecar, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.membership.lifecycle.SETTLED_SECONDS", 0.0)
     for timeout in ("exchange._CALL_SECONDS", "storage._WAIT_SECONDS"):  # A busy machine may stand still for longer.
         monkeypatch.setattr(f"kvferry.kvstore.daemon.order.{timeout}", 30.0)
-    return lambda name: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB")
+    return lambda name, **flags: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB", **flags)
 
 
 @contextmanager
@@ -97,20 +97,16 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     ("failing", "error"),
     [
         (None, None),
-        ((ReadServer, "find_values"), errors.DeadlineExceededError),
+        ((ReadServer, "find_values"), errors.ProtocolError),
         ((EmbeddedDirectory, "locate_each"), errors.ProtocolError),
     ],
-    ids=["healthy", "slow peer", "earlier router"],
+    ids=["healthy", "earlier peer", "earlier router"],
 )
 def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, connect, monkeypatch, failing, error):
     async def refuse(*_):
         raise error("the call has failed")
 
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._SLOWEST_BYTES_PER_SECOND", 100.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader.compute_timeout", lambda _: 30.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.value_reader._TRANSFER_SECONDS", 30.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LOCATE_SECONDS", 30.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._MAX_SECONDS", 30.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.progress._BASE_SECONDS", 30.0)
     if failing:
         monkeypatch.setattr(*failing, refuse)
     sidecar = join("b")
@@ -128,19 +124,39 @@ def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, conn
     assert reader.delete_values(keys) == [False] + [True] * 5
 
 
-def test_batch_is_read_from_a_responsive_peer_whose_link_is_full(join, connect, monkeypatch):
-    lend = ReadServer.lend
+def test_reads_over_a_slow_link_with_a_slow_directory_outlast_every_fixed_timeout(join, connect, monkeypatch):
+    sidecar = join("b", path="tcp", store_bytes="4MiB")
+    writer = connect(SPEC, join("a", path="tcp", store_bytes="4MiB", max_send_rate="2MB/s"))
+    reader = connect(SPEC, sidecar)
+    stored = [make(400_000, seed) for seed in range(3)]
+    tokens = list(range(256))
+    kv = random_kv(len(tokens))
+    writer.put(tokens, kv)
+    writer.put_values(["single", "first", "second"], stored)
+    writer.put_value("reported last", b"value")
+    wait_until(lambda: reader.get_value("reported last"))
+    for name in ("locate", "locate_each"):
 
-    async def lend_slowly(server, request, seconds):
-        if seconds < 1.5:
-            raise errors.DeadlineExceededError("the transfer needs 1.5 s")
-        return await lend(server, request, seconds)
+        async def locate_slowly(*arguments, locate=getattr(EmbeddedDirectory, name)):  # noqa: B008
+            await asyncio.sleep(0.02)
+            return await locate(*arguments)
 
-    monkeypatch.setattr(ReadServer, "lend", lend_slowly)
-    writer = connect(None, join("a"), **SMALL)
-    reader = connect(None, join("b"), **SMALL)
-    writer.put_values(["first", "second"], [OLD, NEW])
-    wait_until(lambda: reader.get_values(["first", "second"]) == [OLD, NEW])
+        monkeypatch.setattr(EmbeddedDirectory, name, locate_slowly)
+    timeouts = {
+        "replication.peer_reader._LOCATE_SECONDS": 0.01,
+        "replication.read_server._MAX_READ_SECONDS": 0.1,
+        "tiers.restorer.RESTORE_SECONDS": 0.1,
+        "rpc.long_reads._CALL_SECONDS": 0.05,
+        "replication.progress._BASE_SECONDS": 30.0,
+    }
+    for name, seconds in timeouts.items():
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.{name}", seconds)
+    with ThreadPoolExecutor(4) as threads:
+        prefix = threads.submit(reader.get, tokens)
+        found = threads.map(reader.get_values, (["single"], ["single"], ["first", "second"]))
+        assert list(found) == [stored[:1], stored[:1], stored[1:]]
+        assert prefix.result().tobytes() == kv.tobytes()
+    wait_until(lambda: not sidecar.status("store0").holdings)
 
 
 def test_replacing_or_deleting_a_key_also_updates_its_copy_on_another_sidecar(join, connect):

@@ -45,7 +45,7 @@ def test_a_batch_costs_a_few_calls_to_the_sidecar(connect, start_sidecar, monkey
     assert measure(client.get_values, keys) == (old, 2)
     assert measure(client.lookup_values, keys) == (list(map(len, old)), 1)
     assert measure(client.put_values, keys, new) == (None, 5)
-    assert measure(client.delete_values, keys[:64]) == ([True] * 64, 4)
+    assert measure(client.delete_values, keys[:64]) == ([True] * 64, 1)
     assert measure(client.get_values, keys) == ([None] * 64 + new[64:], 3)
 
 
@@ -115,8 +115,10 @@ def test_read_that_fails_or_is_aborted_holds_no_blocks(connect, start_sidecar, m
 
     async def acquire_late(*arguments, **options):
         is_waiting.set()
-        await asyncio.to_thread(is_stored.wait, 60)
-        has_resumed.set()
+        try:
+            await asyncio.to_thread(is_stored.wait, 60)
+        finally:
+            has_resumed.set()
         return await acquire(*arguments, **options)
 
     monkeypatch.setattr(Restorer, "acquire", acquire_late)
