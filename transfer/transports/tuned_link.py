@@ -35,7 +35,7 @@ _MAX_SLICE_BYTES = 1 << 20
 # TCP takes 200 ms to resend the last packet of a write.
 _WINDOW_ROUND_TRIPS = 3
 _QUEUE_SECONDS = 0.015
-_MIN_WINDOW_BYTES = 128 << 10
+_MIN_WINDOW_BYTES = 2 * _MIN_SLICE_BYTES
 # With this much outstanding, the link is measured on a timer, because a completion may be far away.
 _BUSY_BYTES = 1 << 20
 _MIN_TICK_SECONDS = MIN_SAMPLE_SECONDS / 4
