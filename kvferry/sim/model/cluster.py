@@ -125,7 +125,7 @@ class Cluster:
         target.num_moving_in += job.num_sequences
         num_unsent = yield self._fabric.hand_off(source.name, name, num_sent * target.spec.kv_bytes_per_token, seconds_left)
         target.num_moving_in -= job.num_sequences
-        if num_unsent or not target.has_slots(job) or not (yield source.withdraw(job)):
+        if num_unsent or not target.can_start(job) or not (yield source.withdraw(job)):
             target.free(allocation)
             return False
         source.free(job.allocation)

@@ -215,8 +215,10 @@ class Engine:
         self.wake()
         return reserved
 
-    def has_slots(self, job: Job) -> bool:
-        return self._find_next(deque([job])) is job
+    def can_start(self, job: Job) -> bool:
+        """Return whether the next step has slots for a job, and is not taken up by the rest of a long prompt."""
+        num_left = sum(each.num_input_tokens - each.num_scheduled for each in (*self._run.chunks, *self._unfinished))
+        return num_left < self.spec.max_batched_tokens and self._find_next(deque([job])) is job
 
     def take_over(self, job: Job) -> None:
         """Continue a job of another engine, whose KV has arrived."""
@@ -242,7 +244,10 @@ class Engine:
         return withdrawn
 
     def abort(self, job: Job) -> bool:
-        """Drop a job that has not started, and return whether it was one. Any other job runs to its end, to no purpose."""
+        """Drop a job that has not started, and return whether it was one.
+
+        A local prefill ends with its current step. Any other job runs to its end, to no purpose.
+        """
         was_waiting = job in self.waiting and not job.num_generated
         if was_waiting:
             self.waiting.remove(job)
@@ -505,6 +510,10 @@ class Engine:
     def _finish_chunk(self, job: Job) -> None:
         job.num_computed = job.num_scheduled
         job.notify()
+        if job.is_aborted and not job.is_prefill_only:
+            self._free_slots(job)
+            self.cache.release(job.allocation)
+            return
         if job.num_computed < job.num_input_tokens:
             insort(self._unfinished, job, key=attrgetter("order"))
             return

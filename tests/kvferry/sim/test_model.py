@@ -196,6 +196,15 @@ def test_prefill_fetches_a_stored_prefix_or_recomputes_it(may_fetch, bandwidth, 
     assert time_of(job.first_token) == seconds
 
 
+def test_aborted_local_prefill_ends_with_its_current_step():
+    cluster = Cluster(Environment(), SPEC)
+    job = cluster.decode("decode-0", replace(PROMPT, num_output_tokens=50), None)
+    cluster.env.run(job.started)
+    cluster.abort(None, job)
+    cluster.env.run()
+    assert (job.engine.num_steps, job.engine.num_running, job.engine.num_used_tokens) == (1, 0, 0)
+
+
 def test_job_whose_move_takes_too_long_loses_no_time_on_its_source():
     cluster = Cluster(Environment(), SPEC)
     job = cluster.decode("decode-0", replace(PROMPT, num_output_tokens=50), None)
