@@ -131,7 +131,7 @@ TABLE: tuple[Metric, ...] = (
         "ttft_stage_seconds",
         Kind.COUNTER,
         ("stage",),
-        "The sum of TTFT, by stage: parse, lookup, queue, retry, tokenize, prefill, transfer or decode.",
+        "The sum of TTFT, by stage: parse, lookup, queue, retry, tokenize, prefill, link_queue, transfer or decode.",
     ),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
     Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),

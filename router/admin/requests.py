@@ -93,7 +93,7 @@ class FinishedRequest(msgspec.Struct):
         )
         if run := exchange.run:
             summary.pair = run.position.pair
-            summary.report = run.stats.report
+            summary.report = run.handoff_report
             summary.timeline = run.timeline
             summary.num_attempts = run.attempts
             summary.ttft = run.progress.ttft_seconds

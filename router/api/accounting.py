@@ -171,7 +171,7 @@ class Accounting:
         self._metrics.histogram("ttft_seconds").observe(ttft)
         series.ttft.observe(ttft)
         exchange.ttft_stages = split_ttft(
-            run.timeline, exchange.arrived, run.progress.first_token_at, run.position.pair, run.stats.report
+            run.timeline, exchange.arrived, run.progress.first_token_at, run.position.pair, run.handoff_report
         )
         for stage, counter in self.stage_counters.items():
             counter.inc(exchange.ttft_stages[stage])
@@ -201,7 +201,8 @@ def _log(exchange: Recordable, endpoint: str, seconds: float) -> None:
     if run := exchange.run:
         if run.stats.prompt_tokens:
             fields |= {"prompt_tokens": run.stats.prompt_tokens, "completion_tokens": run.stats.completion_tokens}
-        fields |= {"pair": run.position.pair, "attempts": run.attempts, "path": run.stats.report and run.stats.report.path.value}
+        report = run.handoff_report
+        fields |= {"pair": run.position.pair, "attempts": run.attempts, "path": report and report.path.value}
         if run.progress.first_token_at is not None:
             fields["ttft"] = f"{run.progress.ttft_seconds:.4f}"
     if exchange.failure and exchange.failure.limit:

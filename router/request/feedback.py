@@ -33,12 +33,14 @@ class Feedback:
     Attributes:
         num_outputs: Output tokens so far. Each event of a stream counts as one, until the engine reports its usage.
         is_holding_output: The router is holding back the decode instance's output, so a pause is not that instance's fault.
+        report: The report of the attempt's hand-off, once it has arrived.
     """
 
     def __init__(self, flight: Flight | None, now: Callable[[], float], on_prefilled: Callable[[], None] = lambda: None) -> None:
         self.flight = flight
         self.num_outputs = 0
         self.is_holding_output = False
+        self.report: HandoffReport | None = None
         self._now = now
         self._on_prefilled = on_prefilled
         self._has_token = False
@@ -133,6 +135,7 @@ class Feedback:
         return self._count_recorded() if self._count_recorded else 0
 
     def _note_report(self, report: HandoffReport | None) -> None:
+        self.report = report or self.report
         if self.flight and report:
             # Give the scheduler the longer of two measures of the KV transfer's time, because each can be too short.
             # transfer_seconds omits waits for a bandwidth limit. tail_seconds includes those, but counts only from the end of the

@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError
+from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Request
@@ -112,10 +113,15 @@ class Run(Generic[T]):
         is_decoding = self._record.machine.state is State.DECODING and not self.awaits_handoff
         return is_decoding or self.progress.has_output or self.position.is_moving
 
+    @property
+    def handoff_report(self) -> HandoffReport | None:
+        """The report of the latest attempt's hand-off, even if its response was cut short, as when the client leaves."""
+        return self.stats.report or self.position.feedback.report
+
     def summarize(self) -> dict[str, Any]:
         """Return the ``kvferry`` field of the response. Values that do not apply or are unknown are None."""
         pair = self.position.pair
-        report = self.stats.report
+        report = self.handoff_report
         return {
             "prefill": pair.prefill.label if pair else None,
             "decode": pair.decode.label if pair and (pair.decode.standalone or self.stats.completion_tokens > 1) else None,

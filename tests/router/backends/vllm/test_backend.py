@@ -628,6 +628,24 @@ async def test_handoff_transport_and_size_appear_in_the_response_and_the_metrics
         assert await router.counted('handoffs_total{outcome="failed",path="tcp"}') == 1
 
 
+async def test_wait_for_the_link_is_reported_if_the_client_leaves_mid_stream(caplog):
+    caplog.set_level("INFO")
+    node = NodeAddress("n", "1" * 16)
+
+    async def get_handoff(name, _):
+        return HandoffReport(name, node, node, Path.TCP, 7, 4096, 2, 0.001, 0.001, queue_seconds=0.01)
+
+    async with (
+        fake_connector([], (api.GET_HANDOFF, get_handoff)) as address,
+        vllm_cluster([{"connector": address}], [{"token_seconds": 0.02}]) as router,
+    ):
+        async with router.http.stream("POST", "/v1/completions", json=REQUEST | {"prompt": "a " * 2000, "stream": True}):
+            await eventually(lambda: router.counted('handoff_bytes_total{path="tcp"}'), "the report has arrived")
+        await eventually(lambda: router.counted('requests_total{endpoint="completions",outcome="cancelled"}'), "it has ended")
+        assert await router.counted('ttft_stage_seconds_total{stage="link_queue"}') == pytest.approx(0.01)
+        await eventually(lambda: "path=tcp" in caplog.text, "the path is logged")
+
+
 async def test_differing_block_sizes_are_reported_and_waste_no_prefill():
     async with vllm_cluster([{"block_size": 32}], [{"block_size": 64}]) as router:
         ready = (await router.http.get("/ready")).json()
