@@ -115,6 +115,11 @@ class Rates:
             known.limit = known.rate
         else:
             known.limit = max(known.limit * _RECOVERY, proven_rate)
+        if end - start >= _MIN_EVIDENCE_SECONDS:
+            # A peer that has just slowed down needs long to replace its recent samples, so one long transfer also counts alone.
+            link_rate = _bound_rate(self._samples, sum(in_flight.values()))
+            if link_rate < _FULL * self._capacity:
+                known.limit = min(known.limit, _bound_rate(known.samples, in_flight.get(peer, 0)))
         self._phase_seconds_left -= end - max(start, last_end)
         if self._phase_seconds_left <= 0:
             self._end_phase(end)
@@ -148,6 +153,13 @@ class Rates:
         self._best = 0.0
         self._is_probing = has_grown or not self._is_probing
         self._phase_seconds_left = _PROBE_SECONDS if self._is_probing else _PAUSE_SECONDS
+
+
+def _bound_rate(samples: _Samples, bytes_in_flight: int) -> float:
+    """Return an upper bound on the total rate while the last transfer ran."""
+    start, end, _ = samples[0]
+    num_delivered = sum(size for _, last, size in samples if last > start)
+    return (num_delivered + bytes_in_flight) / (end - start)
 
 
 def _sum_recent(samples: _Samples, since: float) -> tuple[int, float]:

@@ -77,6 +77,23 @@ def test_slow_peer_leaves_the_rest_of_the_link_to_others(share):
     assert run(jobs, {"slow": share * GB})[1] < 12 / 0.85
 
 
+@pytest.mark.parametrize("is_link_full", [False, True])
+def test_one_late_part_shows_that_a_peer_has_slowed_down_unless_others_filled_the_link(is_link_full):
+    part_bytes = 10**6
+    turns = Turns()
+    for number in range(1, 25):
+        turns.measure("first", part_bytes, 0.2, 0.2 * number)
+    first = turns.create(0, "0", "first", "", 1, 15)
+    second = turns.create(1, "1", "second", "", 2, 15)
+    turns.begin_part(first, 4 * part_bytes, 4.8)
+    assert not turns.admit(second, part_bytes, 4.8)
+    for number in range(1, 10 if is_link_full else 4):
+        turns.measure("second", part_bytes, 0.2, 4.8 + 0.2 * number)
+    turns.end_part(first, part_bytes, 6.8)
+    turns.measure("first", part_bytes, 2.0, 6.8)
+    assert turns.admit(second, part_bytes, 6.8) != is_link_full
+
+
 @pytest.mark.parametrize("num_peers", [2, 8])
 def test_peers_that_fill_the_link_only_together_are_served_together(num_peers):
     jobs = [(peer, "", 12 * GB // num_peers) for peer in range(num_peers)]
