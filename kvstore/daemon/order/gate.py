@@ -15,12 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
 
-from kvferry.errors import OverloadedError, PeerUnavailableError, Where
+from kvferry.errors import InvalidRequestError, OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
@@ -212,12 +212,27 @@ class Gate:
             return None
         return read_version(self._get_arena(), store.layout, block)
 
+    def find_unnamed_tenant(self, key: BlockKey) -> int:
+        """Return the ID of a block's tenant if only the disk knows it, or else NO_TENANT.
+
+        The disk stores no names, so a pinned prefix has none after a restart, until a request uses it.
+        """
+        disk = self._node.disk
+        index = disk.index() if disk is not None else None
+        if index is None or (block := self._node.last_generation.store.peek(key)) is None or block.namespace:
+            return NO_TENANT
+        record = index.get(key)
+        return record.tenant if record else NO_TENANT
+
     def describe_chain(self, first: BlockKey) -> tuple[Namespace, int]:
         """Return the namespace and timestamp to send to a peer along with the blocks that start at the key ``first``.
 
         If the blocks hold data that a client stored through the key-value API, the timestamp is that of its put. For a prompt's
-        KV cache, it is 0.
+        KV cache, it is 0. Raises InvalidRequestError if their tenant cannot be named.
         """
+        if self.find_unnamed_tenant(first):
+            why = "no request has used it since it was restored, so an erase of its tenant would miss the copy"
+            raise InvalidRequestError("the prefix cannot be copied yet", why=why, hint="Send a request with this prefix first.")
         block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
@@ -375,7 +390,8 @@ class Gate:
             if (block := store.peek(key)) is None:
                 return False
             namespace = block.namespace
-        for floor in order.floors.select(store.weights, hash_tenant(namespace), key if version else None):
+        tenant = hash_tenant(namespace) or self.find_unnamed_tenant(key)
+        for floor in order.floors.select(store.weights, tenant, key if version else None):
             if version is not None and version.stamp < floor.get_stamp(key):
                 return True
             erased_at = order.erased_at.get(floor.scope)

@@ -165,7 +165,7 @@ class Migration:
         self.lease = owner
         missing = 0
         with lease_prefix(self._node, owner, keys) as stored:
-            if not stored:
+            if not stored or self._node.gate.find_unnamed_tenant(keys[0]):  # An erase would miss such a copy.
                 self._moved.add(keys[-1])
                 return 0
             namespace, stamp = self._node.gate.describe_chain(keys[0])

@@ -41,6 +41,7 @@ class Uploader:
 
     Args:
         is_dead: Returns whether a block in memory has been erased.
+        find_unnamed_tenant: Returns the ID of a block's tenant if memory does not record it.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Uploader:
         threads: CopyThreads,
         floors: BucketFloors | None,
         is_dead: Callable[[BlockKey], bool],
+        find_unnamed_tenant: Callable[[BlockKey], int],
     ) -> None:
         self._node = node
         self._arena = arena
@@ -60,6 +62,7 @@ class Uploader:
         self._threads = threads
         self._floors = floors
         self._is_dead = is_dead
+        self._find_unnamed_tenant = find_unnamed_tenant
 
     async def pause(self) -> None:
         """Sleep until the upload queue is due to be checked again."""
@@ -174,7 +177,7 @@ class Uploader:
             return UNKNOWN_ORIGIN
         # Find the object's tenant from its blocks' namespaces. They are all equal, except that some may still be "", so max()
         # returns the real one.
-        tenant = hash_tenant(max(block.namespace for block in blocks))
+        tenant = hash_tenant(max(block.namespace for block in blocks)) or self._find_unnamed_tenant(run[0].key)
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
         # Erasing a tenant or model deletes its objects with earlier timestamps, so use the time at which the oldest block was

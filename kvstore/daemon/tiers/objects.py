@@ -31,6 +31,7 @@ from kvferry.kvstore.daemon.tiers.object_downloads import Downloader
 from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_full_runs
 from kvferry.kvstore.daemon.tiers.object_uploads import Uploader
 from kvferry.kvstore.daemon.tiers.slots import fill
+from kvferry.kvstore.disk.records import NO_TENANT
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import (
     RUN_BLOCKS,
@@ -61,6 +62,7 @@ class ObjectTier:
     Args:
         floors: Applies the sidecar's erases, such as that of a tenant's data, to the bucket. None outside a sidecar.
         is_dead: Returns whether a block has been erased although it is still in memory.
+        find_unnamed_tenant: Returns the ID of a block's tenant if memory does not record it.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class ObjectTier:
         clock: Clock,
         floors: BucketFloors | None = None,
         is_dead: Callable[[BlockKey], bool] = lambda _: False,
+        find_unnamed_tenant: Callable[[BlockKey], int] = lambda _: NO_TENANT,
     ) -> None:
         self._floors = floors
         self._node = node
@@ -78,7 +81,7 @@ class ObjectTier:
         self._bucket = bucket
         self._clock = clock
         self._threads = CopyThreads()
-        self._uploader = Uploader(node, arena, bucket, clock, self._threads, floors, is_dead)
+        self._uploader = Uploader(node, arena, bucket, clock, self._threads, floors, is_dead, find_unnamed_tenant)
         self._downloader = Downloader(bucket, clock, self._threads)
         self._pool: ObjectPool | None = None
         # For each prefix whose download from the bucket timed out, the key of the block at which it stopped. The bucket may still

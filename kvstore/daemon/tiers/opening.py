@@ -53,7 +53,7 @@ def open_tiers(
         # The object tier needs the optional obstore package, so import it only when needed.
         from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-        objects = ObjectTier(node, arena, bucket, node.clock, floors, node.is_dead)
+        objects = ObjectTier(node, arena, bucket, node.clock, floors, node.is_dead, node.gate.find_unnamed_tenant)
         stack.push_async_callback(objects.close)
     return disk, objects
 

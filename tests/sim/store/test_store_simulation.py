@@ -26,6 +26,7 @@ REGRESSION_SEEDS = {
     105981: "the disk's sweep raises while its pool is between two formats",
     2247: "an erase does not retry a check for kept versions that the bucket has throttled",
     1593: "a versioned bucket that was too full for the ledger counts as unversioned",
+    841283: "a pinned prefix that was restored from disk is uploaded without its tenant",
 }
 
 

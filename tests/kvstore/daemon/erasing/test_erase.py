@@ -9,15 +9,15 @@ from dataclasses import replace
 import pytest
 
 from kvferry.cli import blocks
-from kvferry.control import Acquire, Lease
-from kvferry.errors import ConfigError
+from kvferry.control import Acquire, CopyPrompt, Drain, Lease
+from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.keys import derive_namespace
 from kvferry.kvstore.daemon.pools import memory
 from kvferry.kvstore.disk import closed_formats, dirty_flags
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import OrderUpdate
-from kvferry.proto.codec import api
+from kvferry.proto.codec import api, rpc
 from kvferry.types import Pin
 from kvferry.workers.client.store.value_format import make_value_spec
 from tests.compat import snapshots
@@ -27,7 +27,7 @@ from tests.kvstore.daemon.erasing import markers
 from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, count_in_files, put
 from tests.kvstore.daemon.tiers.pinning import list_prompts, pin
 from tests.support.redis_server import RedisServer
-from tests.workers.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
+from tests.workers.conftest import SPEC, open_mooncake, run, wait_until  # noqa: F401
 
 OTHER_SPEC = replace(SPEC, model="model-b")
 
@@ -229,6 +229,31 @@ def test_tenant_erase_removes_hard_pinned_blocks_that_were_restored_after_a_rest
     wait_until(lambda: list(list_prompts(worker).values()) == [(3, Pin.HARD)])
     assert erase([worker.sidecar], "--tenant=pinning")[0] == 0
     assert not any(worker.probe(keys))
+
+
+def test_restored_pin_goes_to_a_peer_only_once_a_request_has_named_its_tenant(redis, erase, start, attach):
+    async def follow(method, request):
+        async with rpc.connect(f"{worker.sidecar.node.control}#store0") as channel:
+            return [each async for each in rpc.stream(channel, method, request, 60, "sidecar")]
+
+    worker = attach(start(directory=redis.url))
+    peer = attach(start("peer", directory=redis.url))
+    used = chain("used", 2)
+    unused = chain("unused", 2)
+    for keys in used, unused:
+        worker.store(keys, namespace="pinning")
+        pin(worker, keys, Pin.HARD)
+    worker = restart(worker, attach)
+    wait_until(lambda: list(list_prompts(worker).values()) == [(2, Pin.HARD)] * 2)
+    worker.call(api.LEASE, Lease("reader", used, "pinning"))
+    worker.call(api.RELEASE, "reader")
+
+    with pytest.raises(InvalidRequestError, match="cannot be copied yet"):
+        run(follow(api.COPY_PROMPT, CopyPrompt(unused[-1].hex(), "peer.store0")))
+    run(follow(api.DRAIN, Drain(30)))
+    assert peer.probe(used + unused) == [True, True, False, False]
+    assert erase([peer.sidecar], "--tenant=pinning")[0] == 0
+    assert not any(peer.probe(used))
 
 
 def test_erase_reports_blocks_that_requests_hold_and_zeroes_them_once_they_are_freed(erase, start, count, attach, monkeypatch):
