@@ -99,7 +99,7 @@ class _Loading(Struct, eq=False):
         return self.has_ended
 
 
-def _list_routes(layout: Layout, topology: Topology, tp_size: int, pp_size: int) -> list[dict[str, Any]]:
+def _list_route_fields(layout: Layout, topology: Topology, tp_size: int, pp_size: int) -> list[dict[str, Any]]:
     """Return the fields that address each of this rank's requests to a prefill engine of these sizes."""
     mapping = Routes(layout.total_heads, tp_size, layout.tp_size)
     routes = plan_routes(mapping, layout.tp_rank, topology.pp_rank, topology.pp_size, pp_size)
@@ -126,7 +126,7 @@ class Loads:
         self._layout = layout
         self._shards = shards
         self._topology = topology
-        self._find_routes = lru_cache(partial(_list_routes, layout, topology))
+        self._find_routes = lru_cache(partial(_list_route_fields, layout, topology))
         self._loading: dict[RequestId, _Loading] = {}
         # Passes ended loads to the engine thread as (load, whether it succeeded, whether vLLM must recompute the prompt). An
         # entry of None only wakes that thread.
