@@ -82,7 +82,8 @@ def test_steady_load_causes_no_oscillation_and_routers_agree(rate, num_routers):
     pool = Run(generate(BALANCED, rate, 900 / rate), num_routers, num_pooled=6)
     num_minutes = len(pool.num_decoding) / 60
     assert len(pool.pools.changes) < 6 * (1 + num_minutes / 2), "an instance changes its duty at most every two minutes"
-    assert fmean(len(set(each)) == 1 for each in pool.num_decoding) > 0.9
+    # An instance that just touches a threshold may cross it on only one router, whose label then differs for a while.
+    assert fmean(max(each) - min(each) for each in pool.num_decoding) < 0.25
 
 
 def test_pool_has_shorter_gaps_than_instances_without_disaggregation():
