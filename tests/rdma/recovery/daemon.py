@@ -3,13 +3,15 @@
 import runpy
 from pathlib import Path
 
+from kvferry.kvstore.daemon import replication
 from kvferry.kvstore.daemon.membership import announcer
-from kvferry.kvstore.daemon.replication import peer_reader, progress
+from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 
 if __name__ == "__main__":
     announcer.TTL_SECONDS = 60.0
     peer_reader._LOCATE_SECONDS = 2.0
+    progress = getattr(replication, "progress", peer_reader)  # This also runs on earlier releases.
     progress._BASE_SECONDS = 2.0
     peer_reader._MAX_SECONDS = 5.0
     CostModel.computing = lambda _: 60.0
