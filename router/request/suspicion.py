@@ -19,6 +19,7 @@ from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError, Stage, Where
 from kvferry.router.admission.peers import Peers
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.abandonment import hold_retry, watch_instance
 from kvferry.router.request.crashes import FatalRequestError, Point, Work, has_repeat, is_critical
@@ -136,7 +137,8 @@ class Suspicion:
             self._failed = [each for each in self._failed if each.name != name or each.fate is Fate.DEAD]
         attempt = self._machine.attempt
         point = Point(attempt, _find_work(name, pair), self._count_streamed() if attempt > 1 else 0)
-        self._visits[name] = Visit(name, engine, self._clock.now(), point)
+        has_rivals = record is not None and _is_shared(record)
+        self._visits[name] = Visit(name, engine, self._clock.now(), point, had_rivals=has_rivals)
 
     def excuse(self, name: str) -> None:
         """Forget the latest call to an instance, because it has not arrived or the instance is shutting down."""
@@ -166,15 +168,16 @@ class Suspicion:
         record = registry.records.get(name)
         if name not in self._visits or record is None:
             return True
-        has_rivals = record.load + record.backlog.num_foreign > 1 or bool(self._trials.suspects)
+        # The errors of other routers' requests may have arrived first, and those then no longer count as load.
+        has_rivals = self._visits[name].had_rivals or _is_shared(record) or bool(self._trials.suspects)
         ready = {*registry.list_ready(demand.model, demand.engine, 0), *registry.list_ready(demand.model, demand.engine, 1)}
         others = ready - {name}
         if has_rivals and len(others) > 1:
             return True
         if not others or self.is_suspect or self._machine.is_mid_stream or self._position.is_moving:
             return False
-        if self._crash_records.is_empty and not self._peers.has_any():  # No request has had a first crash.
-            return False
+        if self._crash_records.is_empty and not (self._trials.suspects or self._peers.has_any()):
+            return False  # No request has had a first crash.
         self._unexplained = self._visits[name], error
         return True
 
@@ -385,6 +388,10 @@ class Suspicion:
         self._metrics.counter("suspects").labels(outcome).inc()
         hint = f"Do not repeat it; routers refuse it for {KEPT_MINUTES} minutes. The engines' logs may name the cause."
         return FatalRequestError("the request may have crashed two engines", where=Where(Stage.ADMISSION), why=why, hint=hint)
+
+
+def _is_shared(record: Record) -> bool:
+    return record.load + record.backlog.num_foreign > 1
 
 
 def _find_work(name: str, pair: Pair) -> Work:

@@ -37,6 +37,7 @@ class Visit:
         point: Where the request started there or, once the call has failed, how far it got.
         seconds: How long the failed call took.
         has_error_response: The instance has reported the failure itself, as opposed to dropping the connection.
+        had_rivals: The instance had other requests when the call started.
     """
 
     name: str
@@ -46,6 +47,7 @@ class Visit:
     seconds: float = 0.0
     has_error_response: bool = False
     fate: Fate = Fate.ALIVE
+    had_rivals: bool = False
 
     async def examine(self, seconds: float) -> None:
         """Update the fate of a failed call's instance, which may die some time after the failure."""

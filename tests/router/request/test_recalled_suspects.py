@@ -13,6 +13,7 @@ async def test_request_recalled_from_an_engine_that_then_dies_is_a_suspect_and_i
     parts.crash_records.is_known.return_value = False
     parts.crash_records.has_crash_outside.return_value = False
     parts.clock.now.return_value = 0.0
+    parts.registry.records = {}
     parts.scheduler.place_recalled.return_value.has_left_standstill = True
     flight = parts.position.feedback.flight
     flight.demand = Demand("m", prompt_tokens=8)

@@ -40,6 +40,10 @@ def check_error(world, history):
 def _check_retry(world, history):
     """Judge the failure of a request whose client has no output yet."""
     request = history.request
+    # Without Redis, a router does not see another's fatal request, so its own can be the only one that it knows on the engine.
+    shares_nothing = len(world.plan.routers) > 1 and not world.plan.is_discovered
+    if shares_nothing and "may have caused the crash" in str(history.error):
+        return None
     # SGLang needs a matching pair, and a router has three attempts to find one whose differences are not announced.
     has_differences = len({(each.weights_name, each.settings.template) for each in world.instances}) > 1
     if history.is_invalid or (world.plan.engine == "sglang" and has_differences):
