@@ -55,6 +55,8 @@ class Profile:
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
         stall_seconds: The mean time of the prefill that a busy instance is running. Long ones weigh more.
+        busy_share_at_arrival: The part of their time for which the instances were prefilling when recent requests arrived.
+        crowding_at_arrival: How scarce idle instances were then, from 0 to 1. With bursts, both exceed their means over time.
         min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
     """
 
@@ -79,6 +81,8 @@ class Profile:
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
         self.stall_seconds = Ratio(0.1)
+        self.busy_share_at_arrival = Ratio(0.0)
+        self.crowding_at_arrival = Ratio(0.0)
         self.min_prefill_latency = math.inf
 
     @property
@@ -107,6 +111,8 @@ class Profile:
     def fade(self, retention: float, now: float) -> None:
         """Forget with time, however few requests there are. Hand-offs that were too slow to be chosen get another try."""
         self.lengths.fade(retention)
+        self.busy_share_at_arrival.fade(retention)
+        self.crowding_at_arrival.fade(retention)
         for mean in (self.stall_seconds, self.output_tokens, self.prompt_tokens, self.prefill_seconds):
             mean.fade(retention)
         if self.handoff.num_samples and now > self.handed_off_at + _EXPIRY_SECONDS:

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.fits import Ratio
 
-# A second of TPOT costs this many seconds of TTFT, times the square root of the response's length: about 100 at 1,000 tokens.
+# A second of TPOT costs this many seconds of TTFT, times the square root of the response's length: about 100 at 500 tokens.
 # With a constant price, a few short responses would keep prefills off a whole instance. With the length itself, long responses
 # would make prompts queue for many seconds.
-_TPOT_PRICE = 3.0
+_TPOT_PRICE = 4.5
 # Short responses suffer most from a stall, but soon end. So they raise its price to at most this multiple.
 _MAX_SHORT_FACTOR = 2.5
 # A limit above this is rarely reached, so it says nothing about the length.

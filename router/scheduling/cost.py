@@ -44,8 +44,13 @@ class PrefillLoad(NamedTuple):
     """The part of their time for which ``num_instances`` of a model, or a sample of them, have recently prefilled."""
 
     busy_share: float = 0.0
-    num_instances: int = 0
+    num_instances: int = 1
     num_idle: int = 0
+
+    @property
+    def crowding(self) -> float:
+        """A prompt rarely meets a response, or queues because of one, while several instances are idle."""
+        return 1 / max(1, self.num_idle) ** 2
 
 
 def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) -> float:
@@ -79,11 +84,13 @@ class Pricing:
         self._decode_holder = max(decodes, key=forecast.get_hit_ratio)
         self._decode_hit = forecast.get_hit_ratio(self._decode_holder)
         self._adapter_scarcity = _measure_adapter_scarcity(decodes) if forecast.demand.is_adapter else 0.0
-        max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, load)
-        self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
-        self._exposure_price *= min(1.0, _count_arrivals(forecast, load))
-        # A prompt rarely meets a response, or queues because of one, while several instances are idle.
-        self._exposure_price /= max(1, load.num_idle) ** 2
+        # The first requests of a burst find a quiet pool, and are then stalled by the rest. So earlier arrivals count too.
+        profile = forecast.profile
+        self._coming_load = PrefillLoad(max(load.busy_share, profile.busy_share_at_arrival.value), load.num_instances)
+        max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, self._coming_load)
+        self._exposure_price = min(forecast.response.stall_price * profile.stall_seconds.value, max_price)
+        self._exposure_price *= min(1.0, _count_arrivals(forecast, self._coming_load))
+        self._exposure_price *= max(load.crowding, profile.crowding_at_arrival.value)
         self._streams: dict[Record, tuple[float, float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
 
@@ -132,7 +139,7 @@ class Pricing:
         batch = others_price * overlap * outlook.added_tpot + _FILL_WEIGHT * tpot * min(outlook.fill, 1.0) ** 4
         mixing = 0.0
         if record.instance.role.prefills:
-            exposure = measure_exposure(outlook.busy_share, outlook.num_others, self._load)
+            exposure = measure_exposure(outlook.busy_share, outlook.num_others, self._coming_load)
             mixing = self._exposure_price * exposure
         adapter = 0.0
         if self._adapter_scarcity and not has_adapter(record, forecast.demand.model):

@@ -66,7 +66,11 @@ class LeastCost(PlacementPolicy):
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.decides(candidates, forecast.profile):
             return None
-        options = self.list_options(candidates, forecast, rng.random())
+        shortlists = Shortlists(candidates.prefills or candidates.decodes, candidates.decodes, forecast, rng.random())
+        if shortlists.load.num_instances > 1:  # A move or a recall sees only its target.
+            forecast.profile.busy_share_at_arrival.add(shortlists.load.busy_share)
+            forecast.profile.crowding_at_arrival.add(shortlists.load.crowding)
+        options = self._list_options(candidates, forecast, shortlists)
         if not options:
             return None
         options.sort(key=lambda each: (each.num_breaches, each.cost + self.jitter * each.terms.ttft * rng.random()))
@@ -87,8 +91,11 @@ class LeastCost(PlacementPolicy):
 
     def list_options(self, candidates: Candidates, forecast: Forecast, offset: float = 0.0) -> list[Option]:
         """Return the promising options. ``offset``, in [0, 1), selects among equally loaded instances."""
+        shortlists = Shortlists(candidates.prefills or candidates.decodes, candidates.decodes, forecast, offset)
+        return self._list_options(candidates, forecast, shortlists)
+
+    def _list_options(self, candidates: Candidates, forecast: Forecast, shortlists: Shortlists) -> list[Option]:
         prefills = candidates.prefills or candidates.decodes
-        shortlists = Shortlists(prefills, candidates.decodes, forecast, offset)
         pooled = [each for each in shortlists.prefills if each.instance.role.decodes and each in candidates.decodes]
         decodes = list(dict.fromkeys(shortlists.decodes + pooled))
         full = list_needlessly_full(decodes, forecast)
