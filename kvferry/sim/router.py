@@ -165,6 +165,7 @@ class _Router:
         self._env = cluster.env
         self._spec = cluster.spec
         self._routing = routing
+        self._is_exact = routing.has_kv_events and routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
         policy = policy or create_policy(
             routing.policy, self._spec.engine, replace(routing.objectives, tpot=routing.tpot_objective)
         )
@@ -234,6 +235,8 @@ class _Router:
             if record := self.scheduler.registry.records.get(name):
                 record.num_ranks = engine.spec.num_ranks
                 record.backlog.used_tokens = report.usage * engine.spec.kv_tokens
+                if self._is_exact and name not in self.cluster.stores:
+                    record.backlog.max_cached_tokens = engine.spec.kv_tokens
             self.scheduler.report_engine_load(name, engine.num_running + engine.num_waiting, self._env.now, engine.spec.kv_tokens)
             self.scheduler.report_batch(name, report, self._env.now)
         self.scheduler.pools.update(self._env.now)
@@ -241,8 +244,7 @@ class _Router:
             self.mover.sweep()
 
     def admit(self, request: Request) -> Generator[Event, Any, None]:
-        is_exact = self._routing.has_kv_events and self._routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
-        prefixes = [] if is_exact and not request.media else _hash_prompt(request, self._spec.engine.block_tokens)
+        prefixes = [] if self._is_exact and not request.media else _hash_prompt(request, self._spec.engine.block_tokens)
         entry = Entry(self._build_demand(request, prefixes), request.tenant, self._env.now)
         num_new = entry.demand.prompt_tokens * (1 - max(entry.demand.hit_ratios.values(), default=0.0))
         yield self._env.timeout(num_new * _TOKENIZE_SECONDS)
@@ -340,7 +342,7 @@ class _Router:
             min_output_tokens=request.num_output_tokens if request.ignores_eos else 0,
             num_samples=request.num_samples,
             is_adapter=bool(request.adapter),
-            num_media=request.media is not None,
+            num_media=int(request.media is not None),
             prefixes=prefixes or [(key, count * block_tokens / length) for count, key in enumerate(request.keys, 1)],
             find_evictions=partial(self._find_evictions, request, cached),
         )

@@ -150,6 +150,7 @@ class Backlog:
         reported_steps: Its last report of its steps.
         num_recent_handoffs: A fading count of its prefills for others. ``num_recent_responses`` counts its other requests.
         receiving_until: When the KV of the streams that move there should have arrived.
+        max_cached_tokens: The size of its prefix cache, or infinity if it may have a store or another tier.
     """
 
     busy_until: float = -math.inf
@@ -196,6 +197,7 @@ class Backlog:
     _log_step_slowdown: float = 0.0
     _step_slowdown_at: float = -math.inf
     receiving_until: float = -math.inf
+    max_cached_tokens: float = math.inf
 
     def times_steps(self, now: float) -> bool:
         """Return whether the engine times its own decode steps. Otherwise the router times its responses."""

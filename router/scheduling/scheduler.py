@@ -36,6 +36,7 @@ from kvferry.router.scheduling.policy import (
     Rng,
 )
 from kvferry.router.scheduling.recalls import Recalls
+from kvferry.router.scheduling.residency import Residency
 from kvferry.types import Role
 
 __all__ = ["Scheduler"]
@@ -52,6 +53,7 @@ class Scheduler:
         self.registry = registry
         self.policy = policy or _DEFAULT
         self.network = Network()
+        self.residency = Residency()
         self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._copies = RecentCopies()
@@ -73,12 +75,13 @@ class Scheduler:
         if (chosen := self._choose(demand, failures, now, rng)) is None:
             return None
         choice, forecast, had_prefills = chosen
+        looked_up = self.residency.apply(demand)
         flight = self._dispatch(choice, forecast, now, had_prefills=had_prefills)
         if flight.prediction.terms and max(choice.prefill.num_ranks, choice.decode.num_ranks) > 1:
             pricing = Pricing(forecast, (choice.prefill,), (choice.decode,), PrefillLoad())
             flight.prefill_hit_weight, flight.decode_hit_weight = pricing.weigh_hits(flight.prediction)
         if isinstance(self.policy, LeastCost):
-            self._copies.record(demand, flight.prediction.plan, now)
+            self._copies.record(looked_up, flight.prediction.plan, now)
         if self.outbox is not None:
             self.outbox.follow(flight, now)
         return flight
@@ -125,7 +128,7 @@ class Scheduler:
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
         """Predict the best option for a request without placing it. Optional local prefills count if the policy uses them."""
-        demand = self._copies.apply(demand, now)
+        demand = self._copies.apply(self.residency.apply(demand), now)
         for classes in self._find_candidates(demand, Failures(), now):
             options = []
             for candidates in classes:
@@ -180,11 +183,12 @@ class Scheduler:
         """Forget the links and models of instances that have left."""
         instances = [record.instance for record in self.registry.records.values()]
         self.network.retain(instances)
+        self.residency.retain(self.registry.records)
         self._profiles = {key: self._profiles[key] for key in map(_get_pool, instances) if key in self._profiles}
 
     def _choose(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> tuple[Choice, Forecast, bool] | None:
         """Return the policy's best choice, its forecast, and whether there were prefill instances to choose from."""
-        demand = self._copies.apply(demand, now)
+        demand = self._copies.apply(self.residency.apply(demand), now)
         for classes in self._find_candidates(demand, failures, now):
             choices = []
             for candidates in classes:
@@ -243,6 +247,10 @@ class Scheduler:
             is_mirrored=is_mirrored,
         )
         flight.start(now)
+        if not flight.demand.num_media:
+            self.residency.add_text(flight)
+        elif not is_mirrored:  # Otherwise its hashes arrive separately.
+            self.residency.add_media(flight, flight.demand.prefixes)
         if Role.BOTH in (flight.pair.prefill.role, flight.pair.decode.role):
             self._recalls.add(flight)
         return flight
@@ -250,6 +258,8 @@ class Scheduler:
     def _observe(self, progress: Progress, flight: Flight, now: float) -> None:
         if progress is Progress.FIRST_TOKEN or progress is Progress.FINISHED:
             self._recalls.remove(flight)
+        if flight.demand.num_media:
+            self.residency.observe(progress, flight)
         if not flight.is_mirrored:
             self.policy.observe(progress, flight, now)
 

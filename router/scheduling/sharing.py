@@ -99,14 +99,14 @@ class FlightExchange:
     def _apply(self, batch: Batch, *, is_live: bool) -> None:
         if batch.router == self._name:
             return
-        if is_live:
-            self._mirror.apply(batch, self._now())
         if batch.encrypted_routes:
             try:
                 batch.routes = _ROUTE_DECODER.decode(self._cipher.decrypt(batch.encrypted_routes))
             except ConfigError as error:
                 if is_live:  # Older entries may precede a change of the secret.
                     self._faults.note("read another router's hashes of prompts", error)
+        if is_live:
+            self._mirror.apply(batch, self._now())
         for route in batch.routes:
             for listener in self.route_listeners:
                 listener(route)

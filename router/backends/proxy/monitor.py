@@ -27,7 +27,7 @@ from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import EngineCache
-from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.ranks import RankLoads
@@ -254,6 +254,9 @@ class ProxyMonitor:
         if record := self._registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
             record.backlog.used_tokens = self.cache.usage * capacity_tokens
+            # Such an instance's hits on text are those of its GPU alone, too. SGLang may keep more in host memory.
+            has_one_tier = self.mirror is not None and self.store is None and self.instance.kv_format.engine == VLLM
+            record.backlog.max_cached_tokens = capacity_tokens if has_one_tier and capacity_tokens else math.inf
         self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
 
     def _report_batch(self, report: BatchReport) -> None:

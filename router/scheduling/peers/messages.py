@@ -24,6 +24,7 @@ class Dispatch(Struct, omit_defaults=True):
     min_output_tokens: int = 0
     num_samples: int = 1
     adapter: str = ""
+    num_media: int = 0
 
 
 class Report(Struct, array_like=True):
@@ -38,11 +39,15 @@ class Report(Struct, array_like=True):
 
 
 class Route(Struct, array_like=True):
-    """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks."""
+    """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks.
+
+    A flight with media sends one with all of its hashes, and with its own ``number``.
+    """
 
     prefixes: list[tuple[int, float]]
     names: tuple[str, ...]
     ranks: dict[str, int]
+    number: int = 0
 
 
 class Batch(Struct):

@@ -52,6 +52,9 @@ class Mirror:
         for dispatch in batch.dispatches:
             if flight := self._scheduler.adopt(_read_demand(dispatch), dispatch.prefill, dispatch.decode, now):
                 peer.flights[dispatch.number] = flight
+        for route in batch.routes:
+            if route.number in peer.flights:
+                self._scheduler.residency.add_media(peer.flights[route.number], route.prefixes)
         for report in batch.reports:
             if report.number in peer.flights:
                 _replay(peer.flights, report, now)
@@ -84,6 +87,7 @@ def _read_demand(dispatch: Dispatch) -> Demand:
         min_output_tokens=dispatch.min_output_tokens,
         num_samples=max(1, dispatch.num_samples),
         is_adapter=bool(dispatch.adapter),
+        num_media=dispatch.num_media,
     )
 
 

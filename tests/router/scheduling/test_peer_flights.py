@@ -9,6 +9,7 @@ import pytest
 from kvferry.router.admission.controller import Controller, Limits
 from kvferry.router.admission.pressure import measure_pressure, measure_work
 from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
@@ -173,3 +174,23 @@ def test_three_simulated_routers_nearly_match_the_hit_ratio_and_goodput_of_a_sin
     assert three.hit_ratio > 0.97 * one.hit_ratio > 0.3
     assert three.goodput > 0.97 * one.goodput
     assert three.ttft_mean < 1.12 * one.ttft_mean
+
+
+def test_router_knows_which_media_the_requests_of_another_have_evicted():
+    routers = Routers(lambda: create_pool([Role.BOTH]))
+    routers.receiver.registry.records["i0"].backlog.max_cached_tokens = 20_000
+    demands = []
+    for number in range(3):
+        prefixes = hash_prefixes(number, bytes(40_000))
+        demands.append(Demand("m", engine=VLLM, prompt_tokens=10_000, num_media=1, prefixes=prefixes, hit_ratios={"i0": 1.0}))
+        routers.sender.place(demands[-1], Failures(), number, Random(0)).finish(number, 10)
+        batch = routers.deliver(number)
+    assert [routers.receiver.estimate(each, 1027).uncached_tokens > 5000 for each in demands] == [True, False, False]
+
+    class ReleasedRoute(msgspec.Struct, array_like=True):
+        prefixes: list[tuple[int, float]]
+        names: tuple[str, ...]
+        ranks: dict[str, int]
+
+    [route] = msgspec.msgpack.decode(msgspec.msgpack.encode(batch.routes), type=list[ReleasedRoute])
+    assert route.prefixes == prefixes

@@ -1,0 +1,80 @@
+"""Which prompts with media a router takes for evicted. tests/vllm/router/test_computed_once.py checks this on a real engine."""
+
+import math
+from random import Random
+
+import pytest
+
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.history import hash_prefixes
+from kvferry.types import Role
+from tests.router.scheduling.pooled import create_pool
+
+NUM_TOKENS = 10_000
+
+
+class Instance:
+    """Its cache holds three conversations. The routing history claims that it has all of them."""
+
+    def __init__(self, system_prompt=b""):
+        self.scheduler = create_pool([Role.BOTH])
+        self.backlog = self.scheduler.registry.records["i0"].backlog
+        self.backlog.max_cached_tokens = 3 * NUM_TOKENS
+        self._system_prompt = system_prompt
+
+    def start(self, name):
+        return self.scheduler.place(self._describe(name), Failures(), 0.0, Random(0))
+
+    def serve(self, names):
+        for name in names:
+            self.start(name).finish(0.0, 10)
+
+    def predict_hit(self, name):
+        return 1 - self.scheduler.estimate(self._describe(name), 0.0).uncached_tokens / NUM_TOKENS
+
+    def list_cached(self, names):
+        return "".join(name for name in names if self.predict_hit(name) > 0.9)
+
+    def _describe(self, name):
+        prefixes = hash_prefixes("m", self._system_prompt.ljust(4 * NUM_TOKENS, name.encode()))
+        return Demand("m", engine=VLLM, prompt_tokens=NUM_TOKENS, num_media=1, prefixes=prefixes, hit_ratios={"i0": 1.0})
+
+
+@pytest.mark.parametrize(("served", "cached"), [("abcd", "bcd"), ("abcad", "acd"), ("abcda", "acd"), ("dabbbbbbc", "abc")])
+def test_least_recently_used_conversation_is_evicted(served, cached):
+    instance = Instance()
+    instance.serve(served)
+    assert instance.list_cached("abcd") == cached
+
+
+def test_long_response_keeps_its_prompt():
+    instance = Instance()
+    running = instance.start("a")
+    instance.serve("bcde")
+    running.finish(0.0, 10)
+    instance.serve("f")
+    assert instance.list_cached("abcdef") == "aef"
+
+
+def test_shared_system_prompt_counts_once_and_stays():
+    instance = Instance(bytes(2 * NUM_TOKENS))
+    instance.serve("abcdefgh")
+    assert instance.list_cached("efgh") == "efgh"
+    assert instance.predict_hit("a") == pytest.approx(0.5, abs=0.06)
+
+
+def test_text_prompts_evict_media():
+    instance = Instance()
+    instance.serve("ab")
+    instance.scheduler.place(Demand("m", engine=VLLM, prompt_tokens=2 * NUM_TOKENS), Failures(), 0.0, Random(0))
+    assert instance.list_cached("ab") == "b"
+
+
+def test_history_stands_for_an_unknown_prompt_or_cache_size():
+    instance = Instance()
+    instance.serve("abcd")
+    assert instance.list_cached("az") == "z"
+    instance.backlog.max_cached_tokens = math.inf
+    instance.serve("e")
+    assert instance.list_cached("abcde") == "abcde"
