@@ -235,8 +235,9 @@ class _Router:
             if record := self.scheduler.registry.records.get(name):
                 record.num_ranks = engine.spec.num_ranks
                 record.backlog.used_tokens = report.usage * engine.spec.kv_tokens
-                if self._is_exact and name not in self.cluster.stores:
-                    record.backlog.max_cached_tokens = engine.spec.kv_tokens
+                if self._is_exact:
+                    num_stored = self._spec.store_tokens if name in self.cluster.stores else 0
+                    record.backlog.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)
             self.scheduler.report_engine_load(name, engine.num_running + engine.num_waiting, self._env.now, engine.spec.kv_tokens)
             self.scheduler.report_batch(name, report, self._env.now)
         self.scheduler.pools.update(self._env.now)
@@ -336,6 +337,7 @@ class _Router:
             prompt_tokens=length if is_tokenized else 0,
             prompt_bytes=_count_prompt_bytes(request),
             stored_ratios=stored,
+            stored_bytes_per_token=self._spec.engine.kv_bytes_per_token,
             fetchers=stores.keys(),
             streams=request.streams,
             max_output_tokens=request.max_tokens or 0,

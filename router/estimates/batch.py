@@ -59,6 +59,7 @@ class Batch:
         queued_at: When it last reported waiting requests.
         served_until: The latest time of dispatch among the requests that it has served.
         due_at: When it should have shown progress at the latest, or infinity if it has done so since its last request.
+        report_due_at: The same for progress that only a report can show. It counts once a report has come without it.
         max_adapters: The different adapters that the batch of one rank can have.
         foreign_adapters: Those that its last report named although no flight used them.
         waiting_adapters: Those that had only waiting requests in its last report.
@@ -80,6 +81,7 @@ class Batch:
     num_waiting: int = 0
     num_running: int = 0
     waiting_adapters: Collection[str] = ()
+    report_due_at: float = math.inf
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
@@ -88,7 +90,9 @@ class Batch:
         """
         if report.has_worked:
             self.worked_at = now
-            self.due_at = math.inf
+            self.expect_nothing()
+        elif now > self.report_due_at:
+            self.due_at = min(self.due_at, self.report_due_at)
         if report.has_queue:
             self.queued_at = now
         self.num_waiting = self.num_reported - report.num_running if report.is_full else 0
@@ -113,7 +117,11 @@ class Batch:
         """Report that the instance has produced output for a request."""
         self.served_until = max(self.served_until, dispatched_at)
         self.worked_at = max(self.worked_at, served_at)
+        self.expect_nothing()
+
+    def expect_nothing(self) -> None:
         self.due_at = math.inf
+        self.report_due_at = math.inf
 
     def predict_delay(self, now: float) -> float:
         """Return for how much longer an instance that stands still will do so, as when it compiles kernels."""

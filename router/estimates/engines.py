@@ -150,7 +150,8 @@ class Backlog:
         reported_steps: Its last report of its steps.
         num_recent_handoffs: A fading count of its prefills for others. ``num_recent_responses`` counts its other requests.
         receiving_until: When the KV of the streams that move there should have arrived.
-        max_cached_tokens: The size of its prefix cache, or infinity if it may have a store or another tier.
+        max_cached_tokens: The size of its prefix cache or of its store's memory, whichever is larger. Infinity is unknown.
+        freed_at: When a response last left it.
     """
 
     busy_until: float = -math.inf
@@ -198,6 +199,8 @@ class Backlog:
     _step_slowdown_at: float = -math.inf
     receiving_until: float = -math.inf
     max_cached_tokens: float = math.inf
+    freed_at: float = -math.inf
+    _typical_seconds: float = 0.0  # What ``_queued_seconds`` would be without the slowdown of each prefill's prediction.
 
     def times_steps(self, now: float) -> bool:
         """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
@@ -238,8 +241,12 @@ class Backlog:
         return fade_slowdown(self._log_step_slowdown, now - self._step_slowdown_at)
 
     def learn_prefills(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
-        self._log_slowdown = learn_slowdown(fit, timings, self.get_slowdown(now))
+        earlier = self.get_slowdown(now)
+        self._log_slowdown = learn_slowdown(fit, timings, earlier)
         self._slowdown_at = now
+        seconds_left = self.busy_until - max(now, self._foreign_until)
+        if seconds_left > 0:
+            self.busy_until += seconds_left * (self.get_slowdown(now) / earlier - 1)
 
     def learn_steps(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
         self._log_step_slowdown = learn_slowdown(fit, timings, self.get_step_slowdown(now))
@@ -258,8 +265,10 @@ class Backlog:
         if not self.num_prefills:
             self._sample_since = now
             self._queued_seconds = 0.0
+            self._typical_seconds = 0.0
         self.num_prefills += 1
         self._queued_seconds += seconds
+        self._typical_seconds += seconds / self.get_slowdown(now)
         self.total_prefill_seconds += seconds
         self.activity.add_prefill(seconds, max(0.0, self.busy_until - now), now)
         self.busy_until = max(self.busy_until, now) + seconds
@@ -267,20 +276,32 @@ class Backlog:
         self._recent_at = now
         self._recent_window = window
 
-    def remove_prefill(self, seconds: float, now: float, *, is_complete: bool) -> None:
-        """Remove a prefill that was predicted to take ``seconds``. A completion shows that the next one starts now."""
+    def remove_prefill(self, seconds: float, now: float, *, is_complete: bool, slowdown: float = 1.0) -> None:
+        """Remove a prefill that was predicted to take ``seconds`` at a ``slowdown``. If it completed, the next starts now."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
+        self._typical_seconds -= seconds / slowdown
         if not is_complete:
             self._recent_seconds = max(0.0, self._recent_seconds - seconds)
-        restarted = max(now, self._foreign_until) + self._queued_seconds
+        restarted = max(now, self._foreign_until) + self._typical_seconds * self.get_slowdown(now)
         self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
         self._update_activity(now)
+
+    def lengthen_prefill(self, seconds: float, slowdown: float, now: float, *, is_detached: bool) -> None:
+        """Add to the predicted time of a prefill that has not started."""
+        self.total_prefill_seconds += seconds
+        self.busy_until = max(self.busy_until, now) + seconds
+        if is_detached:
+            self._foreign_until = max(self._foreign_until, now) + seconds
+        else:
+            self._queued_seconds += seconds
+            self._typical_seconds += seconds / slowdown
 
     def detach_prefill(self, seconds: float, now: float) -> None:
         """Let a prefill whose end will not be reported leave the queue at its predicted time."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
+        self._typical_seconds -= seconds / self.get_slowdown(now)
         self._foreign_until = max(now, self._foreign_until) + seconds
         self._update_activity(now)
 

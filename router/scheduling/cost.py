@@ -29,7 +29,7 @@ _MIN_COPY_WEIGHT = 1.0
 _COPY_WEIGHT = 20.0
 # The same for a prefix that is sent although another decode instance caches it.
 _DECODE_COPY_WEIGHT = 0.1
-_WIRE_WEIGHT = 3.0
+_WIRE_WEIGHT = 4.0
 # The last adapter slot of an instance costs this part of the time for which it is held.
 _ADAPTER_WEIGHT = 0.3
 # An instance is underused if it has been busy for less than this part of the time of the one that caches the prefix.
@@ -80,6 +80,7 @@ class Pricing:
         self._urgency = urgency
         self._cold_seconds = forecast.predict_cold_seconds()
         self._holder = max(prefills, key=forecast.get_hit_ratio)
+        self._at_holder = forecast.plan_prefill(self._holder)
         self._prefill_hit = forecast.get_hit_ratio(self._holder)
         self._decode_holder = max(decodes, key=forecast.get_hit_ratio)
         self._decode_hit = forecast.get_hit_ratio(self._decode_holder)
@@ -180,8 +181,8 @@ class Pricing:
         if own_hit < self._prefill_hit:
             copied_seconds = (self._prefill_hit - own_hit) * forecast.profile.prefill_reuse.value * self._cold_seconds
             copy = (_MIN_COPY_WEIGHT + _COPY_WEIGHT * self._load.busy_share**3) * copied_seconds
-            if plan.queue <= 0 and self._holder.backlog.busy_until > forecast.now:
-                at_holder = forecast.plan_prefill(self._holder)
+            at_holder = self._at_holder
+            if plan.queue <= 0 < at_holder.queue:
                 extra_seconds = max(0.0, plan.compute - at_holder.compute)
                 others_cost = copy + compute_weight * extra_seconds + _WIRE_WEIGHT * plan.fetch
                 if self._is_worth_spreading(record, copied_seconds):

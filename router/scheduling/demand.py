@@ -41,6 +41,7 @@ class Demand:
         num_waiting: The requests that stayed in the routers' queues when it was admitted.
         too_short: The instances whose context is probably too short for it. They are the last resort.
         find_evictions: Returns the hit ratio that is left in each engine which has evicted some of it since the lookup.
+        stored_bytes_per_token: The size of its KV in the stores, or 0 if that is unknown.
     """
 
     model: str
@@ -70,6 +71,7 @@ class Demand:
     num_waiting: int = 0
     too_short: frozenset[str] = frozenset()
     find_evictions: Callable[[], Mapping[str, float]] = field(default=dict, compare=False)
+    stored_bytes_per_token: float = 0.0
 
     def refresh_hits(self) -> Demand:
         """Return the demand with its present hits. Under overload, many are evicted while their requests wait."""

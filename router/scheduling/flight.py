@@ -21,8 +21,8 @@ __all__ = ["Flight", "Progress"]
 _MIN_TPOT_TOKENS = 4
 # A request whose prefill ends within this time always counts in full on its decode instance.
 _MIN_DISTANT_SECONDS = 1.0
-# Progress on a response that does not stream shows only at its end, or in a report, which can take this long.
-_REPORT_SECONDS = 2.5
+# Progress on a response that does not stream shows only at its end, or in a report, which may lag by this much.
+_REPORT_LAG_SECONDS = 0.5
 # Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
 _MAX_SIZING_HIT = 0.3
 
@@ -91,6 +91,7 @@ class Flight:
         self._decode_hit = forecast.get_hit_ratio(self.decode)
         self._response = forecast.response
         self.queued_seconds = _predict_queued_seconds(forecast, prediction.plan)
+        self._slowdown = self.prefill.backlog.get_slowdown(forecast.now)
         self._is_queued = True
         self._detached_until = -math.inf  # The predicted end of a prefill whose real end is not seen.
         self._distant_fraction = self._predict_distant_fraction()
@@ -165,6 +166,16 @@ class Flight:
             end = now + plan.seconds + prediction.transfer
             self._transfer = self._network.open(self.pair.prefill, self.pair.decode, end - prediction.wire, end)
         self._note(Progress.DISPATCHED, now)
+
+    def revise_prefill(self, forecast: Forecast) -> None:
+        """Count the longer prefill of a waiting request whose instance has evicted some of its prefix."""
+        plan = forecast.plan_prefill(self.prefill)
+        added_seconds = _predict_queued_seconds(forecast, plan) - self.queued_seconds
+        if self.prediction.plan.source or added_seconds <= 0:
+            return
+        self.queued_seconds += added_seconds
+        self._detached_until += added_seconds
+        self.prefill.backlog.lengthen_prefill(added_seconds, self._slowdown, forecast.now, is_detached=not self._is_queued)
 
     def prefill_done(
         self, now: float, prompt_tokens: int = 0, cached_tokens: int | None = None, *, is_sending: bool = False
@@ -262,6 +273,7 @@ class Flight:
             self._network.close(transfer)
         if output_tokens > 0:
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
+            self.decode.backlog.freed_at = now
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, max(1.0, output_tokens / self.demand.num_samples))
         self.decode.backlog.streams.pop(self._stream, None)
@@ -290,10 +302,12 @@ class Flight:
 
     def _expect_progress(self, record: Record, due_at: float, *, is_seen: bool) -> None:
         """Note when an instance should have worked. ``is_seen`` says whether the router would notice that without a report."""
+        batch = record.batch
         if not is_seen:
-            report_seconds = math.inf if record.backlog.used_tokens is None else _REPORT_SECONDS
-            due_at += min(report_seconds, (self.demand.max_output_tokens or math.inf) * self.prediction.tpot)
-        record.batch.due_at = min(record.batch.due_at, due_at)
+            if record.backlog.used_tokens is not None:
+                batch.report_due_at = min(batch.report_due_at, due_at + _REPORT_LAG_SECONDS)
+            due_at += (self.demand.max_output_tokens or math.inf) * self.prediction.tpot
+        batch.due_at = min(batch.due_at, due_at)
 
     def _note_prefilled(self, now: float) -> None:
         dispatched_at = self.times[Progress.DISPATCHED]
@@ -330,7 +344,7 @@ class Flight:
         if self.is_mirrored:
             record.num_mirrored += count
         if not record.load:
-            record.batch.due_at = math.inf
+            record.batch.expect_nothing()
         if self.demand.is_adapter:
             name = self.demand.model
             record.batch.foreign_adapters.discard(name)
@@ -352,7 +366,7 @@ class Flight:
             self.prefill.backlog.mirrored_prefill_seconds -= self.queued_seconds
         backlog = self.prefill.backlog
         is_complete = Progress.PREFILL_DONE in self.times
-        backlog.remove_prefill(self.queued_seconds, now, is_complete=is_complete)
+        backlog.remove_prefill(self.queued_seconds, now, is_complete=is_complete, slowdown=self._slowdown)
         if backlog.num_prefills and not is_complete:
             backlog.spoil_sample()
         else:

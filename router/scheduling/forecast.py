@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvferry.common.protocol.restores import PEER_READ_SECONDS
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.estimates.stalls import predict_end
 from kvferry.router.fleet.records import Record
@@ -162,8 +163,10 @@ class Forecast:
         fetchers = self.demand.fetchers
         if source is None or missing >= uncached or (fetchers is not None and record.instance.name not in fetchers):
             return None
-        num_bytes = (uncached - missing) * self.profile.kv_bytes_per_token.value
+        num_bytes = (uncached - missing) * (self.demand.stored_bytes_per_token or self.profile.kv_bytes_per_token.value)
         seconds = self.network.predict_seconds(source.instance, record.instance, num_bytes, self.now, self.now, is_fetch=True)
+        if PEER_READ_SECONDS < seconds < plan.compute:  # It would only seem to pay, because the sidecar aborts it.
+            return None
         fetch = seconds - queue
         return PrefillPlan(record, queue, fetch if fetch > 0 else 0.0, self._predict_compute(record, missing), missing, source)
 
@@ -292,8 +295,10 @@ class Forecast:
         prefill_wait = 0.0
         if (fill > 1 or self.demand.is_adapter) and record.load + backlog.num_foreign + num_added > 1:
             lifetime = mean_tokens * step / profile.tokens_per_step.value
-            adapter_wait = lifetime * self._count_adapter_rounds(record)
             oldest = None if backlog.num_foreign else next(iter(backlog.streams), None)
+            if oldest:  # The responses may be much longer than predicted.
+                lifetime = max(lifetime, self.now - max(oldest.start, backlog.freed_at))
+            adapter_wait = lifetime * self._count_adapter_rounds(record)
             done = min(max(0.0, self.now - oldest.start) / lifetime, 0.5) if oldest else 0.5
             room_wait = adapter_wait + lifetime * _count_rounds(fill, done)
             prefill_wait = adapter_wait + lifetime * _count_rounds(occupancy.measure_fill(1, prompt_kv), done)

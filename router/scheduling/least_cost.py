@@ -75,8 +75,7 @@ class LeastCost(PlacementPolicy):
             return None
         options.sort(key=lambda each: (each.num_breaches, each.cost + self.jitter * each.terms.ttft * rng.random()))
         best, *others = (Prediction(*each.prediction[:-1], each.terms) for each in options[: 1 + _NUM_RUNNERS_UP])
-        # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
-        fetch = best.plan.source is not None or not demand.stored_ratios or forecast.plan_fetch(best.plan) is None
+        fetch = _may_fetch(best.plan, forecast)
         return Choice(best.plan.record, best.decode, fetch, options[0].cost, others, self._explain(options), best)
 
     def has_warmed_up(self, profile: Profile) -> bool:
@@ -173,6 +172,12 @@ def _plan(record: Record, forecast: Forecast, pricing: Pricing) -> PrefillPlan:
     plan = forecast.plan_prefill(record)
     fetching = forecast.plan_fetch(plan) if forecast.demand.stored_ratios else None
     return min(plan, fetching, key=pricing.rank_plan) if fetching else plan
+
+
+def _may_fetch(plan: PrefillPlan, forecast: Forecast) -> bool:
+    """Rule out only a fetch that was weighed at a measured rate. A sidecar times its reads, and may know of other prefixes."""
+    has_timed_links = forecast.profile.kv_bytes_per_token.value > 0
+    return plan.source is not None or not has_timed_links or forecast.plan_fetch(plan) is None
 
 
 def _drop_hopeless(senders: list[PrefillPlan], best: Option, decodes: Sequence[Record], pricing: Pricing) -> list[PrefillPlan]:

@@ -55,6 +55,9 @@ class Recalls:
         stands still.
         """
         waiting = self._list_waiting(source, now)
+        for flight in waiting[-_MAX_REQUESTS:]:
+            if not flight.is_prefilled and source.instance.name in flight.demand.find_evictions():
+                flight.revise_prefill(self._create_forecast(flight, now))
         idle = [each for each in members if _is_idle(each, now)] if waiting else []
         spare = []
         is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
@@ -152,14 +155,18 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     """Return the time to a waiting request's first token. The longer it is overdue, the longer it is likely to go on waiting."""
     here = forecast.assess_member(flight.host)
     waited = forecast.now - _get_arrival(flight)
+    standstill = flight.host.batch.predict_delay(forecast.now)
     if flight.is_prefilled:
         waits_for_prompts = here.queue and not here.room_wait
         wait = min(here.queue, waited) if waits_for_prompts else max(here.room_wait, waited)
-        return wait + flight.host.batch.predict_delay(forecast.now)
+        return wait + standstill
     compute = forecast.plan_prefill(flight.host).compute
+    room_wait = here.room_wait
+    if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
+        room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
     overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))
-    return compute + flight.prediction.transfer + max(here.room_wait, ahead, overdue)
+    return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
 
 
 def _predict_going(target: Record, forecast: Forecast) -> float:
@@ -168,7 +175,7 @@ def _predict_going(target: Record, forecast: Forecast) -> float:
     is_first = _is_idle(target, forecast.now)
     if is_first:
         plan = plan._replace(queue=0.0)
-    elif plan.queue > _MAX_TARGET_QUEUE_SECONDS:
+    elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and target.load > 1:  # The first may only load its prefix.
         return math.inf
     plan = min(plan, forecast.plan_fetch(plan) or plan, key=attrgetter("seconds"))
     return plan.seconds if is_first else forecast.predict(plan, target).ttft

@@ -2,7 +2,8 @@
 
 The router cannot look such prompts up in an engine's cache, and the routing history knows only where they went. Without this,
 an agent's turn with screenshots would queue for a prefix that is long gone. Outputs and the hits of text prompts are not
-counted, so the estimate errs towards keeping a hit.
+counted, so the estimate errs towards keeping a hit. A prefix that is wrongly taken for evicted, such as one on a store's disk,
+can still be read by any other store.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class _Cache:
 
 
 class Residency:
-    """The caches of the instances that have received media, and that have no other tier."""
+    """The caches of the instances that have received media, and whose size is known."""
 
     def __init__(self) -> None:
         self._caches: dict[str, _Cache] = {}

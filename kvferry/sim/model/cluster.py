@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from simpy import Environment, Event
 
+from kvferry.common.protocol.restores import PEER_READ_SECONDS
 from kvferry.sim.model.cache import KvCache
 from kvferry.sim.model.engine import Engine, Job
 from kvferry.sim.model.fabric import Fabric
@@ -17,8 +18,7 @@ from kvferry.sim.model.spec import ClusterSpec, Request, Slowdown
 
 __all__ = ["Cluster", "Handoff"]
 
-# These follow the sidecar's rule for peer reads: its time budget, the weight of a new timing, and the decay of a skipped peer's.
-_FETCH_SECONDS = 4.0
+# These follow the sidecar's rule for peer reads: the weight of a new timing, and the decay of a skipped peer's.
 _WEIGHT = 0.25
 _DECAY = 0.98
 # How long the connector keeps KV for a queued request. This also frees two full instances that each wait for the other.
@@ -210,7 +210,7 @@ class Cluster:
         if (num_remote := matches[peer] - length) > 0:
             if costs[peer, reader] * num_remote < spec.time_tokens(length, matches[peer]):
                 started = self.env.now
-                unsent = yield self._fabric.transfer(peer, reader, num_remote * spec.kv_bytes_per_token, _FETCH_SECONDS)
+                unsent = yield self._fabric.transfer(peer, reader, num_remote * spec.kv_bytes_per_token, PEER_READ_SECONDS)
                 costs[peer, reader] += _WEIGHT * ((self.env.now - started) / num_remote - costs[peer, reader])
                 length = length if unsent else matches[peer]
             else:

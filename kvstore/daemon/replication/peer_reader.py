@@ -16,6 +16,7 @@ from random import Random
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
+from kvferry.common.protocol.restores import PEER_READ_SECONDS, RESTORE_SECONDS
 from kvferry.control import ReadBlocks
 from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -25,7 +26,6 @@ from kvferry.kvstore.daemon.replication.copying import count_missing, name_copy,
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.directory import Directory, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
@@ -45,9 +45,6 @@ _LISTING_SECONDS = 1.0
 _MAX_PEERS = 3
 # The maximum number of peer reads for one prompt. A peer that has evicted some blocks is asked again for the rest.
 _MAX_READS = 2 * _MAX_PEERS
-# The total time for all peer reads of an engine's prompt. It ends before the restore's own timeout, so that the failure is
-# attributed to the slow peer.
-_MAX_SECONDS = RESTORE_SECONDS - 1.0
 # How long an unresponsive peer is skipped as a source of blocks. If it has crashed, its directory entry can expire meanwhile.
 _COOLDOWN_SECONDS = 3.0
 
@@ -139,7 +136,7 @@ class PeerReader:
         if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
             return stored
         patience = Patience.CLIENT if is_patient else Patience.ENGINE
-        until = self._clock.now() + (MAX_READ_SECONDS if is_patient else _MAX_SECONDS)
+        until = self._clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
         offers = await self._find_offers(keys, stored, is_patient=is_patient)
         while True:
             with closing(StripedRead(store, keys, stored, until, namespace, patience=patience)) as reading:

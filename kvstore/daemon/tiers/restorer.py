@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import count
 from typing import Protocol
 
+from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -23,9 +24,6 @@ from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.types import OwnerId, request_of
 
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
-
-RESTORE_SECONDS = 4.0
-"""The total time that a request waits for the disk, peers and the bucket: half of the worker's RPC timeout."""
 
 _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024

@@ -254,10 +254,17 @@ class ProxyMonitor:
         if record := self._registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
             record.backlog.used_tokens = self.cache.usage * capacity_tokens
-            # Such an instance's hits on text are those of its GPU alone, too. SGLang may keep more in host memory.
-            has_one_tier = self.mirror is not None and self.store is None and self.instance.kv_format.engine == VLLM
-            record.backlog.max_cached_tokens = capacity_tokens if has_one_tier and capacity_tokens else math.inf
+            record.backlog.max_cached_tokens = self._measure_caches(capacity_tokens)
         self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
+
+    def _measure_caches(self, capacity_tokens: int) -> float:
+        """Return the tokens that the instance can cache in memory, or infinity if that is unknown, as with SGLang's HiCache."""
+        if self.mirror is None or self.instance.kv_format.engine != VLLM or not capacity_tokens:
+            return math.inf
+        if self.store is None or self.store.worker is None:
+            return capacity_tokens
+        layout = self.store.worker.layout
+        return max(capacity_tokens, layout.blocks * layout.block_tokens or math.inf)
 
     def _report_batch(self, report: BatchReport) -> None:
         if report.has_worked:

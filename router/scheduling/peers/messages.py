@@ -25,6 +25,7 @@ class Dispatch(Struct, omit_defaults=True):
     num_samples: int = 1
     adapter: str = ""
     num_media: int = 0
+    stored_bytes_per_token: float = 0.0
 
 
 class Report(Struct, array_like=True):

@@ -88,6 +88,7 @@ def _read_demand(dispatch: Dispatch) -> Demand:
         num_samples=max(1, dispatch.num_samples),
         is_adapter=bool(dispatch.adapter),
         num_media=dispatch.num_media,
+        stored_bytes_per_token=dispatch.stored_bytes_per_token,
     )
 
 

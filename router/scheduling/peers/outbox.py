@@ -97,6 +97,7 @@ def _describe(number: int, flight: Flight) -> Dispatch:
         demand.num_samples,
         demand.model if demand.is_adapter else "",
         demand.num_media,
+        demand.stored_bytes_per_token,
     )
 
 

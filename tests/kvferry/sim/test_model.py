@@ -187,7 +187,7 @@ def test_simulated_handoff_omits_the_tokens_that_the_decode_instance_has_cached(
     assert handoff.num_tokens == num_sent
 
 
-@pytest.mark.parametrize(("may_fetch", "bandwidth", "seconds"), [(True, 2000, 0.113), (False, 2000, 0.22), (True, 1, 4.22)])
+@pytest.mark.parametrize(("may_fetch", "bandwidth", "seconds"), [(True, 2000, 0.113), (False, 2000, 0.22), (True, 1, 3.22)])
 def test_prefill_fetches_a_stored_prefix_or_recomputes_it(may_fetch, bandwidth, seconds):
     cluster = Cluster(Environment(), replace(SPEC, store_tokens=1000, nic_bandwidth=bandwidth))
     cluster.prefill("prefill-0", PROMPT, cluster.create_handoff(is_bootstrapped=False))

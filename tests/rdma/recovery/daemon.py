@@ -13,6 +13,6 @@ if __name__ == "__main__":
     peer_reader._LOCATE_SECONDS = 2.0
     progress = getattr(replication, "progress", peer_reader)  # This also runs on earlier releases.
     progress._BASE_SECONDS = 2.0
-    peer_reader._MAX_SECONDS = 5.0
+    peer_reader.PEER_READ_SECONDS = 5.0
     CostModel.computing = lambda _: 60.0
     runpy.run_path(str(Path(__file__).parents[1] / "memfd_daemon.py"), {}, "__main__")

@@ -41,6 +41,7 @@ async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_
             await fleet.announce(f"s{name}", sidecar=name, key_salt="version:7" * (name == "d"))
         await fleet.add("p", "d")
         scheduler, profile, prefill, _ = get_state(cluster)
+        profile.kv_bytes_per_token.add(1024)  # As after a hand-off report, without which no fetch is ruled out.
         for tenant, fetches in zip("abcd", (True, False) * 2, strict=True):
             keys = block_keys(tenant, FINGERPRINT, store.worker.layout.block_tokens, PROMPT.encode(), [b"version:7"])
             await cluster.directory.report(InventoryReport(store.address, tuple(keys)))

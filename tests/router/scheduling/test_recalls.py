@@ -121,6 +121,37 @@ def test_turn_stops_waiting_once_its_prefix_is_evicted_unless_a_store_keeps_it(s
     assert list(pool.recalled) == ([] if stored_ratios else [turn])
 
 
+@pytest.mark.parametrize("streams", [True, False])
+def test_evicted_prefix_of_a_waiting_request_lengthens_the_queue_once(streams):
+    pool = Pool()
+    pool.send().first_token(0.1)
+    turn = pool.send(prompt_tokens=100_000, hit_ratios={"i0": 0.999}, find_evictions=lambda: {"i0": 0.0}, streams=streams)
+    turn.recall = None
+    uncached = pool.send("i1", "i1", prompt_tokens=100_000)
+    pool.report(0.1, 1)
+    pool.report(0.2, 1)
+    assert turn.prefill.backlog.busy_until == pytest.approx(uncached.prefill.backlog.busy_until, rel=0.02)
+    turn.finish(0.3)
+    assert turn.prefill.backlog.busy_until == pytest.approx(0.3, abs=0.1)
+
+
+def test_prefill_leaves_a_sender_whose_only_slot_has_a_long_response():
+    pool = Pool()
+    pool.send(min_output_tokens=4000).first_token(0.1)
+    handoff = pool.send("i0", "i1", prompt_tokens=50_000, hit_ratios={"i0": 0.98})
+    pool.report(2.0, 1)
+    assert list(pool.recalled) == [handoff]
+
+
+def test_first_report_without_work_shows_that_unstreamed_requests_stand_still():
+    pool = Pool()
+    pool.report(0.0, 0, has_worked=False)
+    _, second = (pool.send(streams=False) for _ in range(2))
+    assert not second.host.batch.predict_delay(1.5)
+    pool.report(1.5, 0, has_worked=False)
+    assert list(pool.recalled) == [second]
+
+
 def test_request_whose_adapter_has_no_slot_is_recalled_instead_of_a_later_one_that_runs():
     pool = Pool()
     waiting = pool.send(model="a", streams=False)

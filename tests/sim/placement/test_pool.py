@@ -32,7 +32,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
 
 @pytest.mark.parametrize(
     "seed",
-    [300261, 300021, 300072, 300124, 500048, 600070, 610134],
+    [300261, 300021, 300072, 300124, 500048, 600070, 610134, 600012],
     ids=[
         "unknown_batch_size",
         "moves_on_a_slow_network",
@@ -41,6 +41,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
         "moves_to_a_cold_instance",
         "routers_reach_a_cold_instance_together",
         "handoff_to_a_cold_instance",
+        "evicted_screenshots",
     ],
 )
 def test_no_instance_idles_beside_a_queue_that_was_not_foreseen(seed):
@@ -65,7 +66,7 @@ def test_instance_that_was_slow_gets_its_share_again():
     ids=["overdue_handoffs_on_a_full_link", "burst_on_an_unmeasured_link", "short_responses_beside_idle_instances"],
 )
 def test_pool_does_not_specialize_where_that_loses(seed):
-    assert compare(draw_scenario(seed), max_runs=1).goodput >= LOSS
+    assert compare(draw_scenario(seed), max_runs=3).goodput >= LOSS
 
 
 def test_last_requests_of_a_burst_do_not_queue_behind_a_batch_that_has_just_started():

@@ -161,6 +161,28 @@ class TestWithoutStore:
         assert num_computed <= 1.25 * len(turns) * IMAGE_TOKENS
 
 
+async def read_predicted_tokens(http):
+    """Return how many prompt tokens the router expected its latest request to compute."""
+    requests = (await http.post("/admin/api/ListRequests", json={})).json()["requests"]
+    latest = max(requests, key=lambda each: each["time"])
+    explained = (await http.post("/admin/api/ExplainRequest", json={"requestId": latest["id"]})).json()
+    return int(explained["request"]["routing"]["options"][0]["numUncachedTokens"])
+
+
+async def test_router_predicts_which_conversations_with_screenshots_the_engine_has_evicted(tmp_path):
+    """Each conversation fills about a quarter of the cache."""
+    rng = Random("evictions")
+    num_tokens = MAX_TOKENS // 5
+    turns = [each.add("Look.", draw_screenshot(rng)).add(write_words(rng, num_tokens)) for each in start_conversations(rng, 8, 9)]
+    async with start_pool(tmp_path, 1, MAX_TOKENS // 32 + 1) as pool, routing(pool) as http:
+        for turn in turns:
+            await send(http, turn, max_tokens=2)
+        for number, is_evicted in (7, False), (5, False), (2, True), (7, False), (0, True), (3, True):
+            num_computed = await measure(pool, send(http, turns[number].add("Go on."), max_tokens=2))
+            assert (num_computed > num_tokens / 2) == is_evicted
+            assert await read_predicted_tokens(http) == pytest.approx(num_computed, abs=num_tokens / 3)
+
+
 async def test_pool_with_the_readmes_store_computes_as_much_as_one_engine(single, tmp_path):
     """The three engines' own caches hold about two thirds of the conversations."""
     async with start_pool(tmp_path, 3, MAX_TOKENS // 32 + 1, has_store=True) as pool:

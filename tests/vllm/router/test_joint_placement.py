@@ -1,5 +1,6 @@
 """Each option of the joint placement really happens in vLLM, and gives the tokens that transformers does."""
 
+import math
 import asyncio
 import contextlib
 
@@ -91,6 +92,9 @@ async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(
         return all(each.stored_ratios == pytest.approx({receiver.instance.name: 672 / 700}) for each in demands)
 
     await eventually(is_stored, "the router sees the decode instance's store", 60)
+    demand = await cluster.router.backend.vllm.prefixes.refine(Demand("tiny"), {"prompt": prompts[0]}, {})
+    assert demand.stored_bytes_per_token == 3 * 2 * 2 * 32 * 4
+    assert receiver.backlog.capacity_tokens <= receiver.backlog.max_cached_tokens < math.inf
     sender.backlog.busy_until = 0
     scheduler.policy.prefills_on_decodes = False  # The decode instance has these prompts cached, and would serve them alone.
 

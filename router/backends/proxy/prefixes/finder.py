@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import ChainMap
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
@@ -219,6 +219,7 @@ class PrefixFinder:
             prompt_tokens=len(tokens),
             block_hashes=_pack(chains),
             stored_ratios=stored_ratios,
+            stored_bytes_per_token=self._measure_stored_token(stored_ratios),
             fetchers=fetchers,
         )
         return self._follow_evictions(refined, num_cached), longest
@@ -334,6 +335,15 @@ class PrefixFinder:
         return keys, {
             name: scale * ratio for address, ratio in found.items() if (name := self._owners.get(address, "")) in members
         }
+
+    def _measure_stored_token(self, names: Iterable[str]) -> float:
+        """Return the bytes that a token takes in the stores of these instances, or 0 if none has a store."""
+        for name in names:
+            store = self._monitors[name].store if name in self._monitors else None
+            if store and store.worker:
+                layout = store.worker.layout
+                return layout.tp_size * layout.block_bytes / layout.block_tokens
+        return 0.0
 
     def _find_fetchers(self, space: _KeySpace) -> Container[str]:
         """Include stores without a salt, because a store learns its engine's weights only from the first request."""

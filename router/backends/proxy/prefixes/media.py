@@ -94,4 +94,11 @@ def extend_hits(demand: Demand, opening: Mapping[str, Any], found: Demand) -> De
         stored[name] = max(ratio * share, later)
     # A short opening says too little about the tokens per byte of the rest.
     num_tokens = round(found.prompt_tokens / share) if share >= MIN_HIT_RATIO else 0
-    return replace(demand, hit_ratios=hits, stored_ratios=stored, fetchers=found.fetchers, prompt_tokens=num_tokens)
+    return replace(
+        demand,
+        hit_ratios=hits,
+        stored_ratios=stored,
+        stored_bytes_per_token=found.stored_bytes_per_token,
+        fetchers=found.fetchers,
+        prompt_tokens=num_tokens,
+    )

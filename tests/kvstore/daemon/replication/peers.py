@@ -23,7 +23,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GrpcDirectory.__init__, "__defaults__", (30.0,))
     monkeypatch.setattr(neighbours, "_LOCATE_SECONDS", 30.0)
     monkeypatch.setattr(progress, "_BASE_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 60.0)
+    monkeypatch.setattr(neighbours, "PEER_READ_SECONDS", 60.0)
     monkeypatch.setattr(restoring, "RESTORE_SECONDS", 61.0)
     monkeypatch.setattr(restoring, "_LEASE_SECONDS", 62.0)
     monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 60.0)

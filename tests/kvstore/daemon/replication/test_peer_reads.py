@@ -237,7 +237,7 @@ async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypat
     hanging = asyncio.Event()
     monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
     monkeypatch.setattr(progress, "_BASE_SECONDS", 2.0)
-    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 2.5)
+    monkeypatch.setattr(neighbours, "PEER_READ_SECONDS", 2.5)
     monkeypatch.setattr(progress, "_SLOWEST_BYTES_PER_SECOND", 1.0)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),

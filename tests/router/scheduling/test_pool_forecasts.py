@@ -1,0 +1,61 @@
+"""What a pool predicts when its first estimates turn out to be wrong, or are missing."""
+
+from random import Random
+
+import pytest
+
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.types import Role
+from tests.router.scheduling.pooled import create_pool
+
+
+def place(scheduler, now, prompt_tokens=4000, excluded=(), **fields):
+    demand = Demand("m", engine=VLLM, prompt_tokens=prompt_tokens, **fields)
+    return scheduler.place(demand, Failures(excluded=set(excluded)), now, Random(0))
+
+
+def test_first_request_of_a_burst_expects_the_rest_until_bursts_are_forgotten():
+    def price_mixing(num_earlier, pause_seconds):
+        scheduler = create_pool([Role.BOTH] * 4)
+        for flight in [place(scheduler, 0.0) for _ in range(num_earlier)]:
+            flight.finish(0.0, 256)
+        return place(scheduler, pause_seconds).prediction.terms.mixing
+
+    assert price_mixing(0, 20.0) == 0
+    assert price_mixing(60, 20.0) > 0.05
+    assert price_mixing(60, 120.0) < 0.005
+
+
+def test_queue_grows_when_its_instance_turns_out_to_be_slow():
+    scheduler = create_pool([Role.BOTH])
+    first, *_ = [place(scheduler, 0.0) for _ in range(10)]
+    backlog = first.prefill.backlog
+    queue_seconds = backlog.busy_until
+    fit = scheduler.get_profile(first.pair.prefill).prefill
+    features = 1.0, 4000, 8e6
+    for _ in range(100):
+        fit.add(features, 0.3)
+    backlog.learn_prefills(fit, [(features, 0.9, 100)], 0.0)
+    assert backlog.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
+    first.first_token(0.9)
+    assert backlog.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
+
+
+def test_wait_for_a_slot_grows_while_a_response_outlasts_its_prediction():
+    scheduler = create_pool([Role.BOTH])
+    scheduler.registry.records["i0"].batch.num_slots = 1
+    place(scheduler, 0.0).first_token(0.3)
+    demand = Demand("m", engine=VLLM, prompt_tokens=100)
+    assert scheduler.estimate(demand, 3.0).ttft < 6
+    assert scheduler.estimate(demand, 60.0).ttft > 30
+
+
+@pytest.mark.parametrize(("bytes_per_token", "fetch_seconds"), [(100_000, 0.99), (400_000, 0.0), (4_000_000, 0.0)])
+def test_fetch_takes_time_before_any_handoff_but_is_left_to_the_sidecar(bytes_per_token, fetch_seconds):
+    """The larger prefixes would miss the sidecar's deadline, so the router expects a prefill."""
+    scheduler = create_pool([Role.BOTH] * 2)
+    flight = place(scheduler, 0.0, 100_000, {"i0"}, stored_ratios={"i0": 0.99}, stored_bytes_per_token=bytes_per_token)
+    assert flight.prediction.plan.fetch == pytest.approx(fetch_seconds)
+    assert flight.prediction.uncached_tokens == (1000 if fetch_seconds else 100_000)
+    assert flight.fetch
