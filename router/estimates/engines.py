@@ -22,7 +22,7 @@ __all__ = ["Backlog", "Profile", "prefill_features"]
 _PREFILLS_PER_SAMPLE = 6
 # Timings this old no longer count, as of an engine that has stopped reporting its steps.
 _EXPIRY_SECONDS = 3 * FADE_SECONDS
-# An instance's utilization is measured over this many prefills, and at least a second, so that it follows bursts.
+# An instance's utilization is measured over this many prefills, within a second and FADE_SECONDS, so that it follows bursts.
 _NUM_WINDOW_PREFILLS = 10
 _MIN_STEP_SECONDS = 1e-4
 _HANDOFF_PRIOR = 0.02, 1e-7
@@ -97,7 +97,7 @@ class Profile:
 
     @property
     def window_seconds(self) -> float:
-        return max(1.0, min(_NUM_WINDOW_PREFILLS * self.stall_seconds.value, _EXPIRY_SECONDS))
+        return max(1.0, min(_NUM_WINDOW_PREFILLS * self.stall_seconds.value, FADE_SECONDS))
 
     def describe_prefill(self, num_tokens: float, num_uncached: float) -> tuple[float, float, float]:
         """Return the features of a whole prefill, each of whose steps has the fixed cost."""

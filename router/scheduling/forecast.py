@@ -20,7 +20,7 @@ _TOKENS_PER_REQUEST = 16_000
 MAX_HIT_WEIGHT = 8.0
 TOKENS_PER_MEDIUM = 1024
 # Steps go on between the chunks of prompts, so prefills take at most this part of a response's time.
-_MAX_BUSY_SHARE = 0.75
+_MAX_BUSY_SHARE = 0.9
 # Until a hand-off has been reported, KV is assumed to take this part of the time to compute it.
 _UNKNOWN_WIRE_SHARE = 0.15
 
