@@ -22,6 +22,8 @@ STALL_WEIGHT = 0.5
 _BUSY_WEIGHT = 2.0
 # An instance that has no other response gets this part of the prompts of its whole pool next.
 _LONE_WEIGHT = 0.75
+# Under a TPOT objective, a young response bars all prompts from its instance. Mixing then costs this many times as much.
+_OBJECTIVE_WEIGHT = 8.0
 # A response that fills its instance costs this part of its own TPOT.
 _FILL_WEIGHT = 0.5
 # A second's worth of copied prefix costs the first in an idle pool, and the second more as the pool nears saturation.
@@ -70,10 +72,18 @@ class Pricing:
         prefills: The instances that may compute its prompt, including those with the longest hits.
         decodes: The same for its response.
         urgency: How many times its usual cost a second of TTFT has, as when other requests queue behind this one.
+        has_objective: The operator has set a TPOT objective.
     """
 
     def __init__(
-        self, forecast: Forecast, prefills: Sequence[Record], decodes: Sequence[Record], load: PrefillLoad, urgency: float = 1.0
+        self,
+        forecast: Forecast,
+        prefills: Sequence[Record],
+        decodes: Sequence[Record],
+        load: PrefillLoad,
+        urgency: float = 1.0,
+        *,
+        has_objective: bool = False,
     ) -> None:
         self._forecast = forecast
         self._load = load
@@ -92,6 +102,8 @@ class Pricing:
         self._exposure_price = min(forecast.response.stall_price * profile.stall_seconds.value, max_price)
         self._exposure_price *= min(1.0, _count_arrivals(forecast, self._coming_load))
         self._exposure_price *= max(load.crowding, profile.crowding_at_arrival.value)
+        if has_objective:
+            self._exposure_price *= _OBJECTIVE_WEIGHT
         self._streams: dict[Record, tuple[float, float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
 

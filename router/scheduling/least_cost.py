@@ -100,8 +100,16 @@ class LeastCost(PlacementPolicy):
         full = list_needlessly_full(decodes, forecast)
         decodes = [each for each in decodes if each not in full]
         hosts = [each for each in decodes if self._may_serve_alone(each, candidates, forecast)]
-        urgency = 1 + forecast.demand.num_waiting / len(prefills)
-        pricing = Pricing(forecast, shortlists.prefills, decodes, shortlists.load, urgency)
+        # With an objective, requests queue in order to protect TPOT. Trading TPOT away for them would only lengthen that queue.
+        urgency = 1.0 if self.tpot_objective else 1 + forecast.demand.num_waiting / len(prefills)
+        pricing = Pricing(
+            forecast,
+            shortlists.prefills,
+            decodes,
+            shortlists.load,
+            urgency,
+            has_objective=bool(self.tpot_objective and candidates.prefills),
+        )
         plans = {each: _plan(each, forecast, pricing) for each in dict.fromkeys(shortlists.prefills + hosts)}
         options = []
         for host in hosts:

@@ -92,7 +92,7 @@ class Round:
         """Return the targets that are worth a move, best first. ``share_left`` is the part of the response that is to come."""
         source = self.source
         now = forecast.now
-        pricing = Pricing(forecast, (source,), (source,), self._load)
+        pricing = Pricing(forecast, (source,), (source,), self._load, has_objective=self._scheduler.has_tpot_objective)
         stall_price = forecast.response.stall_price
         here = forecast.assess_member(source)
         staying = share_left * sum(pricing.price_stream(source, here)) + stall_price * here.queue + here.room_wait

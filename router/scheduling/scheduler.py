@@ -61,7 +61,7 @@ class Scheduler:
         self._num_chosen = 0
         self._faded_at = -math.inf
         costed = policy if isinstance(policy, LeastCost) else _ESTIMATOR
-        self._has_tpot_objective = bool(costed.tpot_objective)
+        self.has_tpot_objective = bool(costed.tpot_objective)
         self.pools = Pools(
             registry,
             self.get_profile,
@@ -177,7 +177,7 @@ class Scheduler:
         if report.steps:
             learn_steps(self.get_profile(record.instance), backlog, report.steps, now)
         if record.duty and backlog.used_tokens is not None and (pool := self.pools.find(record)):
-            self._recalls.relieve(record, pool.records, now, may_stall=not self._has_tpot_objective)
+            self._recalls.relieve(record, pool.records, now, may_stall=not self.has_tpot_objective)
 
     def prune(self) -> None:
         """Forget the links and models of instances that have left."""

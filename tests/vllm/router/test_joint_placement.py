@@ -1,8 +1,8 @@
 """Each option of the joint placement really happens in vLLM, and gives the tokens that transformers does."""
 
-import math
 import asyncio
 import contextlib
+import math
 
 import httpx
 import pytest
