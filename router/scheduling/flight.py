@@ -171,10 +171,11 @@ class Flight:
         """Count the longer prefill of a waiting request whose instance has evicted some of its prefix."""
         plan = forecast.plan_prefill(self.prefill)
         added_seconds = _predict_queued_seconds(forecast, plan) - self.queued_seconds
-        if self.prediction.plan.source or added_seconds <= 0:
+        if self.prediction.plan.source or self.host is not self.prefill or added_seconds <= 0:
             return
         self.queued_seconds += added_seconds
-        self._detached_until += added_seconds
+        if not self._is_queued:
+            self._detached_until = max(self._detached_until, forecast.now) + added_seconds
         self.prefill.backlog.lengthen_prefill(added_seconds, self._slowdown, forecast.now, is_detached=not self._is_queued)
 
     def prefill_done(
