@@ -14,7 +14,8 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.flight import Flight, Progress
 from kvferry.router.scheduling.forecast import Forecast
 
-# A target gets only the work that lasts until the next report, by when other instances may be idle too.
+# A target gets only the work that lasts until the next report, by when other instances may be idle too. Brief prompts
+# hardly add to that, and keep it busy if the others turn out to load their prefixes.
 _MAX_TARGET_QUEUE_SECONDS = 2.0
 # A recall must save this much. A report may also not yet include a request that is younger.
 MIN_RECALL_SECONDS = 1.0
@@ -165,6 +166,8 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
+    if flight.demand.model in flight.host.batch.waiting_adapters:  # The prompts ahead may take the adapter slots first.
+        room_wait += max(0.0, ahead)
     overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))
     return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
 
@@ -175,7 +178,7 @@ def _predict_going(target: Record, forecast: Forecast) -> float:
     is_first = _is_idle(target, forecast.now)
     if is_first:
         plan = plan._replace(queue=0.0)
-    elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and target.load > 1:  # The first may only load its prefix.
+    elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and plan.compute > forecast.profile.brief_prefill_seconds:
         return math.inf
     plan = min(plan, forecast.plan_fetch(plan) or plan, key=attrgetter("seconds"))
     return plan.seconds if is_first else forecast.predict(plan, target).ttft
