@@ -44,6 +44,9 @@ class Round:
         self._wire_seconds: dict[Record, float] = {}
         self._sending_until = now
         backlog = source.backlog
+        # An engine preempts its newest streams, which then have no KV to move. They go on once older ones have made room.
+        num_own = backlog.num_decodes - backlog.num_mirrored_decodes - backlog.num_awaiting_prefill
+        self._num_preempted = min(source.batch.num_waiting - backlog.num_awaiting_prefill, num_own // 2)
         pool = scheduler.pools.find(source)
         if pool is None or source.duty is None or source.is_isolated or backlog.num_decodes <= backlog.num_mirrored_decodes:
             return
@@ -75,6 +78,9 @@ class Round:
 
         Each of its samples has ``num_generated`` tokens, and ``num_left`` until its limit.
         """
+        if self._num_preempted > 0:
+            self._num_preempted -= demand.num_samples
+            return None
         if num_left < _MIN_TOKENS_LEFT:
             return None
         forecast = self._create_forecast(demand, now)

@@ -6,6 +6,7 @@ import pytest
 
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.moves import Round
 from kvferry.types import Role
 from tests.router.scheduling.pooled import create_pool
 
@@ -59,3 +60,19 @@ def test_fetch_takes_time_before_any_handoff_but_is_left_to_the_sidecar(bytes_pe
     assert flight.prediction.plan.fetch == pytest.approx(fetch_seconds)
     assert flight.prediction.uncached_tokens == (1000 if fetch_seconds else 100_000)
     assert flight.fetch
+
+
+def test_moves_pass_over_preempted_streams_and_reach_an_instance_that_has_just_stopped_prefilling():
+    scheduler = create_pool([Role.BOTH] * 2)
+    streams = [place(scheduler, 0.0, 100, {"i1"}, min_output_tokens=2000) for _ in range(12)]
+    for stream in streams:
+        stream.first_token(1.0)
+    prefill = place(scheduler, 100.0, 120_000, {"i0"})
+    prefill.first_token(101.0)
+    prefill.finish(101.0, 256)
+    source = streams[0].decode
+    source.batch.num_slots = 9
+    source.batch.num_waiting = 3
+    moves = Round(scheduler, source, lambda _: True, 101.0)
+    targets = [moves.choose_target(each.demand, 150, 50, 1000, moves.targets, 101.0) for each in streams[:4]]
+    assert targets == [None, None, None, prefill.decode]
