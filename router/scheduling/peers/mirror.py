@@ -16,16 +16,22 @@ _FORGOTTEN_SECONDS = 600.0
 # The timings of a batch that is later than this would mislead the estimates.
 _MAX_LATE_SECONDS = 0.5
 _MAX_CLOCK_DRIFT = 1e-3
+# Each batch retries these, also for instances that this router will never have.
+_MAX_UNPLACED = 32
 
 
 @dataclass(slots=True)
 class _Peer:
-    """Another router. ``min_delay`` is that of its fastest batch, including the difference between the two clocks."""
+    """Another router. ``min_delay`` is that of its fastest batch, including the difference between the two clocks.
+
+    ``unplaced`` has its dispatches to instances that this router has not discovered yet, until they report progress.
+    """
 
     last_batch: int
     received_at: float
     min_delay: float
     flights: dict[int, Flight] = field(default_factory=dict)
+    unplaced: dict[int, Dispatch] = field(default_factory=dict)
 
 
 class Mirror:
@@ -49,13 +55,18 @@ class Mirror:
             _drop_flights(peer, now)
         if is_late:
             return
-        for dispatch in batch.dispatches:
+        dispatches = [*peer.unplaced.values(), *batch.dispatches]
+        peer.unplaced.clear()
+        for dispatch in dispatches:
             if flight := self._scheduler.adopt(_read_demand(dispatch), dispatch.prefill, dispatch.decode, now):
                 peer.flights[dispatch.number] = flight
+            elif len(peer.unplaced) < _MAX_UNPLACED:
+                peer.unplaced[dispatch.number] = dispatch
         for route in batch.routes:
             if route.number in peer.flights:
                 self._scheduler.residency.add_media(peer.flights[route.number], route.prefixes)
         for report in batch.reports:
+            peer.unplaced.pop(report.number, None)
             if report.number in peer.flights:
                 _replay(peer.flights, report, now)
 
@@ -117,3 +128,4 @@ def _drop_flights(peer: _Peer, now: float) -> None:
         if backlog.used_tokens is not None:  # The request may still run. The engine's next report settles that.
             backlog.num_foreign += 1
     peer.flights.clear()
+    peer.unplaced.clear()

@@ -194,3 +194,17 @@ def test_router_knows_which_media_the_requests_of_another_have_evicted():
 
     [route] = msgspec.msgpack.decode(msgspec.msgpack.encode(batch.routes), type=list[ReleasedRoute])
     assert route.prefixes == prefixes
+
+
+def test_requests_on_an_instance_that_the_router_discovers_later_count_unless_they_have_ended():
+    routers = Routers()
+    registry = routers.receiver.registry
+    instances = [each.instance for each in registry.records.values()]
+    registry.set_instances([], 0)
+    routers.place(0)
+    routers.place(0).finish(0)
+    routers.deliver(0)
+    registry.set_instances(instances, 0)
+    routers.deliver(0.1)
+    routers.deliver(0.2)
+    assert routers.count_mirrored() == 1
