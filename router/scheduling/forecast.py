@@ -196,6 +196,8 @@ class Forecast:
             chunk_wait = min(
                 outlook.queue - ready - transfer, profile.prefill.predict(1.0, profile.chunk_tokens or self.num_tokens)
             )
+            if self.demand.has_right_of_way:  # Another tenant keeps refilling that queue, so the request would wait twice.
+                chunk_wait = outlook.queue
             first_step += max(0.0, chunk_wait, outlook.room_wait - ready - transfer)
         return Prediction(plan, decode, transfer, first_step, outlook.tpot, wire)
 
