@@ -123,6 +123,8 @@ async def test_routing_by_predicted_ttft_prefetches_from_a_peer_only_if_that_is_
         await asyncio.gather(fleet.add("p", tp_size=2), fleet.add("d"))
         await store_and_list(fleet, "d")
         scheduler = fleet.cluster.router.cluster.scheduler
+        for record in scheduler.registry.records.values():  # No fetch is ruled out before a hand-off report.
+            scheduler.get_profile(record.instance).kv_bytes_per_token.add(1024)
         previews = []
         preview = scheduler.preview
         scheduler.preview = lambda *arguments: previews.append(preview(*arguments)) or previews[-1]
