@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 from msgspec.json import decode
 
-from kvferry.errors import KvferryError
+from kvferry.errors import InternalError, KvferryError
 from tests.sim.rollout import checks
 
 
@@ -84,7 +84,7 @@ def _read_events(world, history, events):
         if history.answer.has_ended or b"kvferry_" in event:
             world.report(f"wrong event: {history.request.name} gets {event}")
         elif event == b"data: [DONE]":
-            history.answer.has_ended = True
+            history.answer.has_ended = history.error is None
         else:
             _read_object(world, history, decode(event.removeprefix(b"data: ")))
 
@@ -92,7 +92,11 @@ def _read_events(world, history, events):
 def _read_object(world, history, body):
     answer = history.answer
     if "error" in body:
-        world.report(f"wrong event: {history.request.name} gets the engine's {body}")
+        # Several samples cannot fail over without a trail, so their client gets the crash as from a plain server.
+        if answer.ids and history.request.num_samples > 1 and history.list_owners()[-1].instance.settings.drops_headers:
+            history.error = InternalError(body["error"]["message"])
+        else:
+            world.report(f"wrong event: {history.request.name} gets the engine's {body}")
         return
     answer.ids.add((body["id"], body["created"]))
     if usage := body.get("usage"):
