@@ -8,6 +8,7 @@ import pytest
 from kvferry.config import Placement
 from kvferry.keys import block_keys
 from kvferry.kvstore.directory.placements import InventoryReport
+from kvferry.router.scheduling.demand import Demand
 from kvferry.types import Role
 from tests.fakes.cluster import serving
 from tests.fakes.discovery import PROMPT, Fleet
@@ -50,6 +51,9 @@ async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_
             [option] = (await explain(cluster, await fleet.ask(prompt=PROMPT, cache_salt=tenant)))["options"]
             skips = fleet.servers["p"].asked[-1].body["kv_transfer_params"].get("skip_peer_fetch")
             assert (option["fetchSource"], option["numUncachedTokens"], skips) == (("d", 1, None) if fetches else ("", 256, True))
+        finder = cluster.router.backend.vllm.prefixes
+        demand = await finder.refine(Demand(prefill.instance.models[0]), {"prompt": PROMPT, "cache_salt": "a"}, {})
+        assert demand.stored_bytes_per_token * store.worker.layout.block_tokens == store.worker.layout.block_bytes
         assert profile.tokens_per_byte.value == pytest.approx(len(PROMPT) / len(json.dumps([PROMPT])))
         assert profile.output_tokens.value == pytest.approx(4)
 
