@@ -61,6 +61,7 @@ class FakeVllm:
         unreachable: Every hand-off from this server fails.
         aborts: Requests are cut short, as each API reports it: when "stopping", canaries too, and when "asked", only the others.
         steps: Engine steps so far, which the metrics reflect.
+        is_new: Its metrics show that it has generated nothing before these steps.
     """
 
     kept: dict[str, Any]
@@ -96,6 +97,7 @@ class FakeVllm:
     aborted: int = 0
     lost: int = 0
     steps: int = 0
+    is_new: bool = False
     running: int = 0
     url: str = ""
     _cache: list[tuple[str | None, str]] = field(default_factory=list)
@@ -110,6 +112,8 @@ class FakeVllm:
                 return web.Response()
             num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
             metrics = format_metrics(self.steps, self.block_size, self.fetched, self.lost, self.num_blocks)
+            if self.is_new:
+                metrics += f'vllm:generation_tokens_total{{engine="0"}} {self.steps}.0\n'
             return web.Response(text=metrics + num_cut)
         if self.weights and request.path == "/health":
             return web.Response(headers={"x-kvferry-weights": self.weights})

@@ -41,6 +41,7 @@ from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.keeping import Keeping
 from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.backends.vllm.step_reports import StepReports
+from kvferry.router.backends.vllm.warm_up import WarmUp, has_warm_peer
 from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
@@ -69,6 +70,7 @@ _MAX_LOADING_FRACTION = 0.25
 # A metric that is read here must also be listed in scraping.py.
 _ABORTED = re.compile(rb'\nvllm:request_success_total\{.*\bfinished_reason="abort".*\} ([\d.e+]+)')
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
+_GENERATED = re.compile(rb"\nvllm:generation_tokens_total\{.*\} (\d[\d.e+]*)")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
 _PROMPT_TOKENS = re.compile(rb'\nvllm:kvferry_prompt_tokens_total\{.*\bsource="(\w+)".*\} (\d[\d.e+]*)')
 _FIRST_TOKENS = re.compile(rb'\nvllm:kvferry_first_tokens_total\{.*\boutcome="(\w+)".*\} (\d[\d.e+]*)')
@@ -135,6 +137,8 @@ class Monitor(ProxyMonitor):
         self._batch_status = BatchStatus()
         self._progress: list[bytes] = []
         self._weight_reports = WeightReports()
+        self._is_cold = False  # Its metrics show that it has never generated a token.
+        self._warm_up = WarmUp(client.name, lambda: self._run_canary(client.key.get_headers()), stall_seconds)
 
     @property
     def _update_failure(self) -> str:
@@ -144,6 +148,7 @@ class Monitor(ProxyMonitor):
     def close(self) -> None:
         if self._adopted is not None:
             self._adopted.cancel()
+        self._warm_up.cancel()
         super().close()
 
     def note_request(self, source: str | None = None, *, request: object = None) -> None:
@@ -272,6 +277,17 @@ class Monitor(ProxyMonitor):
         self._next_scrape = next_scrape
         self._check_weights()
         self._check_progress()
+        if self._needs_warm_up():
+            await self._warm_up.wait(_CANARY_SECONDS)
+        else:
+            self._warm_up.cancel()
+
+    def _needs_warm_up(self) -> bool:
+        records = self._registry.records
+        record = records.get(self.client.name)
+        if record is None or record.is_ready or self._is_paused:
+            return False
+        return self._is_cold and has_warm_peer(record, records.values())
 
     async def _read_health(self, fleet: Collection[Monitor]) -> int:
         """Apply all that ``/health`` announces, and return its status."""
@@ -410,6 +426,7 @@ class Monitor(ProxyMonitor):
         if has_stepped:
             self._progress = progress
             self._note_progress(self._scraped_at)
+        self._is_cold = set(map(float, _GENERATED.findall(text))) == {0.0}
         self._read_aborts(text)
         self._read_totals(text)
         self._read_first_tokens(text)

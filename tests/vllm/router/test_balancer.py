@@ -140,7 +140,21 @@ async def test_instance_that_becomes_slower_is_avoided_and_named(pool):
     assert re.search(rf"{pool.instances[-1].http.base_url.port}.* as long as", warnings), warnings
 
 
-async def test_joining_instance_with_a_long_first_step_stalls_few_requests(pool):
+async def test_joining_instance_with_a_long_first_step_stalls_only_a_canary(pool):
+    await pool.resize(2)
+    async with pool.routing() as http:
+        extension = "--worker-extension-cls=tests.vllm.support.plugins.cold_extension.PaceExtension"
+        joining = asyncio.create_task(pool.resize(3, extension))
+        streams = []
+        while not joining.done() or (await pool.read_counters("generation_tokens"))[2] < 8:
+            streams += await send_streams(http, len(streams), 6, 8, gap_seconds=0.1)
+        await joining
+    assert "compiling kernels" in pool.instances[2].log.read_text()
+    print(f"\n  longest TTFT of {len(streams)}: {max(each.ttft for each in streams):.1f} s", end="")
+    assert max(each.ttft for each in streams) < 8
+
+
+async def test_long_first_step_after_the_canary_stalls_few_requests(pool):
     async def run(http):
         await set_pace(pool.instances[-1], first_step_seconds=15)
         streams = await send_streams(http, "joined", 16, 16, gap_seconds=0.75)

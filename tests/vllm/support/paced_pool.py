@@ -73,13 +73,13 @@ class PacedPool:
     async def aclose(self):
         await self.resize(0)
 
-    async def resize(self, num_instances):
-        """Start or stop the last instances, and give all the usual pace."""
+    async def resize(self, num_instances, *flags):
+        """Stop the last instances or start more with extra ``flags``, and give all the usual pace."""
         await asyncio.gather(*(each.aclose() for each in self._stacks[num_instances:]))
         del self._stacks[num_instances:]
         del self.instances[num_instances:]
         for number in range(len(self.instances), num_instances):
-            await self._start(number)
+            await self._start(number, flags)
         await ready([each.url for each in self.instances])
         for instance in self.instances:
             await set_pace(instance)
@@ -131,12 +131,12 @@ class PacedPool:
             await instance.reset_prefix_cache()
             await set_pace(instance)
 
-    async def _start(self, number):
+    async def _start(self, number, flags):
         stack = contextlib.AsyncExitStack()
         self._stacks.append(stack)
         log = self._folder / f"both{number}.log"
         recipe = read_handoff_recipe(self._directory, "kv_both", has_store=self._has_store)
         options = {"port": self._ports[number], "python": self._python, "module": self._module}
-        server = serving(self._model, log, recipe, *self._flags[number], **options)
+        server = serving(self._model, log, recipe, *self._flags[number], *flags, **options)
         url = await stack.enter_async_context(server)
         self.instances.append(Instance(await stack.enter_async_context(_connect(url)), log))

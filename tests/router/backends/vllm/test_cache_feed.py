@@ -135,3 +135,12 @@ async def test_background_tokenization_of_a_long_turn_finishes_after_its_request
         has_ended.set()
         await eventually(lambda: learned or "internal error" in caplog.text, "the turn has been tokenized")
         assert learned
+
+
+async def test_size_of_a_cache_is_known_only_if_the_router_follows_it():
+    async with vllm_cluster([{"cache_log": CacheLog(64), "num_blocks": 100}], [{"num_blocks": 100}]) as router:
+        await router.until(lambda body: body["whole"])
+        records = router.cluster.router.cluster.registry.records
+        followed, other = (records[each.url].backlog for each in (*router.prefill, *router.decode))
+        assert followed.max_cached_tokens == 100 * router.prefill[0].block_size
+        assert other.max_cached_tokens == float("inf")
