@@ -52,6 +52,7 @@ class Profile:
         prefill_reuse: The fraction of an expected hit that a prefill instance really has. Routing history misses evictions.
         decode_reuse: The same for a decode instance, as the size of a hand-off shows.
         grown_tokens: The output that a running stream has on average. Long responses weigh more, because they run for longer.
+        expected_tokens: The predicted length of the response that holds a slot, with the same weights.
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
         stall_seconds: The mean time of the prefill that a busy instance is running. Long ones weigh more.
@@ -77,6 +78,7 @@ class Profile:
         self.prompt_tokens = Ratio(1024.0)
         self.output_tokens = Ratio(256.0)
         self.grown_tokens = Ratio(256.0)
+        self.expected_tokens = Ratio(256.0)
         self.output_steps = Samples()
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
@@ -113,7 +115,7 @@ class Profile:
         self.lengths.fade(retention)
         self.busy_share_at_arrival.fade(retention)
         self.crowding_at_arrival.fade(retention)
-        for mean in (self.stall_seconds, self.output_tokens, self.prompt_tokens, self.prefill_seconds):
+        for mean in (self.stall_seconds, self.output_tokens, self.expected_tokens, self.prompt_tokens, self.prefill_seconds):
             mean.fade(retention)
         if self.handoff.num_samples and now > self.handed_off_at + _EXPIRY_SECONDS:
             self.handoff = LinearFit(*_HANDOFF_PRIOR)

@@ -1,4 +1,4 @@
-"""Accounts for a dispatched request on its instances and links, and trains the estimates with its timings. Pure."""
+"""Accounts for a dispatched request on its instances and links. Pure."""
 
 from __future__ import annotations
 
@@ -6,25 +6,20 @@ import math
 from collections.abc import Callable, Sequence
 from enum import Enum
 
-from kvferry.router.estimates.engines import step_features
 from kvferry.router.estimates.lengths import Responses
-from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT
 from kvferry.router.estimates.stalls import Stream
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Forecast, Prediction, PrefillPlan
 from kvferry.router.scheduling.network import Transfer
-from kvferry.router.scheduling.occupancy import measure_occupancy
+from kvferry.router.scheduling.training import Training
 
 __all__ = ["Flight", "Progress"]
 
-_MIN_TPOT_TOKENS = 4
 # A request whose prefill ends within this time always counts in full on its decode instance.
 _MIN_DISTANT_SECONDS = 1.0
 # Progress on a response that does not stream shows only at its end, or in a report, which may lag by this much.
 _REPORT_LAG_SECONDS = 0.5
-# Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
-_MAX_SIZING_HIT = 0.3
 
 
 class Progress(Enum):
@@ -87,8 +82,7 @@ class Flight:
         self._profile = forecast.profile
         self._network = forecast.network
         self._observe = observe
-        self._num_sent = forecast.count_sent(self.decode)
-        self._decode_hit = forecast.get_hit_ratio(self.decode)
+        self._training = Training(forecast, prediction)
         self._response = forecast.response
         self.queued_seconds = _predict_queued_seconds(forecast, prediction.plan)
         self._slowdown = self.prefill.backlog.get_slowdown(forecast.now)
@@ -97,12 +91,8 @@ class Flight:
         self._distant_fraction = self._predict_distant_fraction()
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
-        self._tail_seconds = 0.0
-        self._has_queued = False  # On the receiver of its hand-off, whose delay then says nothing about hand-offs.
         self._received_seconds = 0.0
-        self._number = 0  # Among the requests of its profile.
         self._stream = Stream(0.0, is_awaited=self.demand.streams and not self.demand.aggregated)
-        self._batch_at_start = 0.0, 0.0, 0.0
 
     @property
     def tokens_per_event(self) -> float:
@@ -134,7 +124,7 @@ class Flight:
         self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
         self._stream.start = now + (plan.seconds if self.prefill is self.decode else prediction.ttft)
         self.decode.backlog.streams[self._stream] = None
-        self._profile.stall_seconds.add(seconds**2, seconds)
+        self._training.learn_request(seconds)
         self.prefill.backlog.add_prefill(seconds, self._profile.window_seconds, now)
         shows_first_token = self.demand.streams or self.demand.max_output_tokens == 1
         if self.pair.is_aggregated and (self.demand.aggregated or not shows_first_token):
@@ -149,10 +139,6 @@ class Flight:
         self.decode.backlog.num_recent_responses += 1
         if self.is_mirrored and not self.demand.aggregated:
             self.decode.backlog.mirrored_decode_at = now
-        self._profile.num_requests += 1
-        self._number = self._profile.num_requests
-        self._profile.prompt_tokens.add(self.num_tokens)
-        self._profile.prefill_seconds.add(plan.compute)
         if plan.source:
             fetched_at = now + plan.queue + plan.fetch
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, fetched_at, is_fetch=True)
@@ -160,7 +146,7 @@ class Flight:
             self.prefill.backlog.num_recent_handoffs += 1
             self.prefill.backlog.total_separable_seconds += seconds
             self._received_seconds = self._network.predict_typical_seconds(
-                self._num_sent * self._profile.kv_bytes_per_token.value
+                self._training.num_sent * self._profile.kv_bytes_per_token.value
             )
             self.decode.backlog.total_received_seconds += self._received_seconds
             end = now + plan.seconds + prediction.transfer
@@ -190,23 +176,12 @@ class Flight:
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
             self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)
             self._note_prefilled(now)
-            plan = self.prediction.plan
-            num_tokens = prompt_tokens or self.num_tokens
-            if prompt_tokens:
-                self._profile.tokens_per_byte.add(prompt_tokens, self.demand.prompt_bytes)
-            if cached_tokens is not None:
-                hit = self.demand.hit_ratios.get(self.pair.prefill.name, 0.0) * num_tokens
-                self._profile.prefill_reuse.add(min(cached_tokens, hit), hit)
-            expected = plan.uncached_tokens * num_tokens / self.num_tokens
-            num_computed = expected if cached_tokens is None else max(1, num_tokens - cached_tokens)
-            features = self._profile.describe_prefill(num_tokens, num_computed)
-            is_local_hit = self.pair.is_aggregated and self._decode_hit >= _MAX_SIZING_HIT
-            is_guess = cached_tokens is None and (is_local_hit or bool(self.demand.sibling_prefill))
-            self._dequeue(None if is_guess or plan.fetch > 0.1 * plan.compute else features, now)
-            self._note_batch(now)
+            features = self._training.learn_prompt(prompt_tokens, cached_tokens)
+            self._dequeue(features, now)
+            self._training.note_batch(now)
             if self._transfer and Progress.FIRST_TOKEN not in self.times:
                 self._stream.start = now + self.prediction.transfer
-                self._has_queued = self.decode.backlog.busy_until > now
+                self._training.has_queued = self.decode.backlog.busy_until > now
                 self._expect_progress(self.decode, self._stream.start + self.prediction.first_step, is_seen=self.demand.streams)
             if self._transfer and Progress.TRANSFER_DONE not in self.times:
                 self._transfer.end = now + self.prediction.transfer
@@ -235,15 +210,12 @@ class Flight:
         if self._transfer is None or not is_valid or not self._note(Progress.TRANSFER_DONE, now):
             return
         self.on_report("transfer_done", num_tokens, num_bytes, seconds, tail_seconds, queue_seconds)
-        plan = self.prediction.plan
-        self._tail_seconds = queue_seconds + tail_seconds
+        self._training.tail_seconds = queue_seconds + tail_seconds
         self._network.close(self._transfer)
         if num_bytes and seconds > 0:
-            end = min(now, self.times.get(Progress.PREFILL_DONE, now) + self._tail_seconds)
+            end = min(now, self.times.get(Progress.PREFILL_DONE, now) + self._training.tail_seconds)
             self._network.learn(self._transfer, num_bytes, seconds, end, has_queued=queue_seconds > 0)
-            self._learn_size(num_tokens, num_bytes)
-            hideable = min(seconds, plan.compute)
-            self._profile.overlap[plan.queue > 0].add(min(max(0.0, seconds - tail_seconds), hideable), hideable)
+            self._training.learn_transfer(num_tokens, num_bytes, seconds, tail_seconds)
 
     def first_token(self, now: float) -> None:
         """Report the first token of a stream. It implies the end of a local prefill."""
@@ -252,12 +224,12 @@ class Flight:
         if self._note(Progress.FIRST_TOKEN, now):
             self.on_report("first_token")
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
-            self._has_queued |= self.decode.batch.num_waiting > 0
+            self._training.has_queued |= self.decode.batch.num_waiting > 0
             stream = self._stream
             stream.start = now
             stream.is_awaited = False
             stream.stalled = max(0.0, self.decode.backlog.busy_until - now)
-            self._note_batch(now)
+            self._training.note_batch(now)
 
     def finish(self, now: float, output_tokens: int = 0) -> None:
         """Release everything. Pass the ``output_tokens`` of all samples, and only for a complete response."""
@@ -276,7 +248,9 @@ class Flight:
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
             self.decode.backlog.freed_at = now
         if output_tokens > 0 and not self.demand.aggregated:
-            self._learn_decode(now, max(1.0, output_tokens / self.demand.num_samples))
+            length = max(1.0, output_tokens / self.demand.num_samples)
+            prefilled_at = self.times.get(Progress.PREFILL_DONE)
+            self._training.learn_response(length, prefilled_at, self.times.get(Progress.FIRST_TOKEN), now)
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
         was_computed = output_tokens > 0 or Progress.PREFILL_DONE in self.times or Progress.FIRST_TOKEN in self.times
@@ -292,7 +266,7 @@ class Flight:
         fraction = unused_seconds / seconds
         self.prefill.backlog.total_prefill_seconds -= unused_seconds
         self.decode.backlog.total_received_seconds -= fraction * self._received_seconds
-        self._profile.stall_seconds.retract(seconds**2, seconds, self._profile.num_requests - self._number)
+        self._training.retract_stall(seconds)
 
     def _predict_distant_fraction(self) -> float:
         """Return the part of its wait for a remote prefill during which its decode instance can serve others in its place."""
@@ -374,58 +348,6 @@ class Flight:
             backlog.learn(self._profile.prefill, features, now)
         if self._fetch:
             self._network.close(self._fetch)
-
-    def _note_batch(self, now: float) -> None:
-        if not self.decode.backlog.times_steps(now):
-            self._batch_at_start = self._measure_batch()
-
-    def _measure_batch(self) -> tuple[float, float, float]:
-        """Return the sequences and the context of one rank of the decode instance, and all its prefill time so far."""
-        occupancy = measure_occupancy(self.decode, self._profile)
-        num_batches = self.decode.num_ranks * max(1.0, occupancy.measure_fill())
-        num_sequences = occupancy.num_sequences / num_batches
-        return num_sequences, occupancy.context_tokens / num_batches, self.decode.backlog.total_prefill_seconds
-
-    def _learn_size(self, num_tokens: int, num_bytes: int) -> None:
-        size = self._profile.kv_bytes_per_token
-        is_underestimated = num_bytes > 2 * size.value * num_tokens  # As after hits that were not expected.
-        if self._decode_hit < _MAX_SIZING_HIT or is_underestimated:
-            trusts_hit = size.value or self.demand.prompt_tokens  # Without token IDs, the hit is only the history's guess.
-            size.add(num_bytes, num_tokens * self._num_sent / self.num_tokens if trusts_hit else num_tokens)
-        else:
-            expected = self._decode_hit * num_tokens
-            self._profile.decode_reuse.add(min(max(0.0, num_tokens - num_bytes / size.value), expected), expected)
-
-    def _learn_decode(self, now: float, output_tokens: float) -> None:
-        profile = self._profile
-        prefilled = self.times.get(Progress.PREFILL_DONE)
-        first = self.times.get(Progress.FIRST_TOKEN)
-        if not 0 < self.demand.max_output_tokens <= max(1, self.demand.min_output_tokens):
-            profile.lengths.add(self.demand.max_output_tokens, output_tokens)
-        profile.output_tokens.add(output_tokens)
-        profile.grown_tokens.add(output_tokens**2 / 2, output_tokens)
-        profile.output_steps.add(output_tokens - 1)
-        if first is not None and output_tokens > 1:
-            profile.tpots.add((now - first) / (output_tokens - 1))
-        if prefilled is None:
-            return
-        if first is None:
-            first = prefilled + self._tail_seconds
-        elif self._transfer and not self._has_queued:
-            profile.handoff.add((1.0, self._num_sent), first - prefilled - self._tail_seconds)
-            profile.handed_off_at = now
-        if output_tokens >= _MIN_TPOT_TOKENS and self._batch_at_start[0] and not self.decode.backlog.times_steps(now):
-            self._learn_steps(now - first, (output_tokens - 1) / profile.tokens_per_step.value, now)
-
-    def _learn_steps(self, seconds: float, num_steps: float, now: float) -> None:
-        """Infer the step time of an engine that does not report it from the duration of the response."""
-        before = self._batch_at_start
-        after = self._measure_batch()
-        stalled = max(0.0, after[2] - before[2])
-        if stalled < seconds / 2:
-            features = step_features((before[0] + after[0]) / 2, (before[1] + after[1]) / 2)
-            timing = features, (seconds - stalled) / num_steps, RESPONSE_WEIGHT
-            self.decode.backlog.learn_steps(self._profile.step, [timing], now)
 
 
 def _predict_queued_seconds(forecast: Forecast, plan: PrefillPlan) -> float:

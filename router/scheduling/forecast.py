@@ -21,8 +21,6 @@ MAX_HIT_WEIGHT = 8.0
 TOKENS_PER_MEDIUM = 1024
 # Steps go on between the chunks of prompts, so prefills take at most this part of a response's time.
 _MAX_BUSY_SHARE = 0.9
-# The same on an instance that has run out of work, so that its past prefills do not keep it idle.
-_MAX_IDLE_BUSY_SHARE = 0.5
 # Until a hand-off has been reported, KV is assumed to take this part of the time to compute it.
 _UNKNOWN_WIRE_SHARE = 0.15
 
@@ -191,14 +189,9 @@ class Forecast:
             transfer = wire - overlap * min(wire, compute)
         fixed, per_token = profile.handoff.coefficients
         first_step = fixed + per_token * missing + decode.batch.predict_delay(now)
-        if outlook.room_wait or outlook.queue:
-            # The KV is taken up between two chunks of a prompt.
-            chunk_wait = min(
-                outlook.queue - ready - transfer, profile.prefill.predict(1.0, profile.chunk_tokens or self.num_tokens)
-            )
-            if self.demand.has_right_of_way:  # Another tenant keeps refilling that queue, so the request would wait twice.
-                chunk_wait = outlook.queue
-            first_step += max(0.0, chunk_wait, outlook.room_wait - ready - transfer)
+        first_step += max(0.0, max(outlook.queue, outlook.room_wait) - ready - transfer)
+        if self.demand.has_right_of_way:  # Another tenant keeps refilling that queue, so the request would wait twice.
+            first_step += min(outlook.queue, ready + transfer)
         return Prediction(plan, decode, transfer, first_step, outlook.tpot, wire)
 
     def guess_wire_seconds(self, sender: Record, receiver: Record, delay: float = 0.0) -> float:
@@ -290,8 +283,7 @@ class Forecast:
         slowdown = backlog.get_step_slowdown(self.now)
         step = slowdown * profile.predict_step(num_sequences / num_batches, context / num_batches)
         step_before = slowdown * profile.predict_step(num_others / num_batches, (context - own_context) / num_batches)
-        max_share = _MAX_BUSY_SHARE if record.load else _MAX_IDLE_BUSY_SHARE
-        busy_share = min(backlog.get_utilization(self.now), max_share) if backlog.total_prefill_seconds else 0.0
+        busy_share = min(backlog.get_utilization(self.now), _MAX_BUSY_SHARE) if backlog.total_prefill_seconds else 0.0
         tokens_per_step = profile.tokens_per_step.value * (1 - busy_share)
 
         num_known = occupancy.num_sequences - backlog.num_foreign
@@ -299,7 +291,8 @@ class Forecast:
         room_wait = 0.0
         prefill_wait = 0.0
         if (fill > 1 or self.demand.is_adapter) and record.load + backlog.num_foreign + num_added > 1:
-            lifetime = mean_tokens * step / profile.tokens_per_step.value
+            # The same length applies to all instances. One with shorter predictions would otherwise draw the whole queue.
+            lifetime = profile.expected_tokens.value * step / profile.tokens_per_step.value
             oldest = None if backlog.num_foreign else next(iter(backlog.streams), None)
             if oldest:  # The responses may be much longer than predicted.
                 lifetime = max(lifetime, self.now - max(oldest.start, backlog.freed_at))

@@ -28,6 +28,18 @@ def test_first_request_of_a_burst_expects_the_rest_until_bursts_are_forgotten():
     assert price_mixing(60, 120.0) < 0.005
 
 
+def test_one_short_response_does_not_send_the_rest_of_a_burst_to_one_instance():
+    scheduler = create_pool([Role.BOTH] * 4)
+    records = scheduler.registry.records.values()
+    for record in records:
+        record.batch.num_slots = 16
+    flights = [place(scheduler, 0.0, prompt_tokens=100) for _ in range(68)]
+    flights[0].finish(0.1, 9)
+    for _ in range(120):
+        place(scheduler, 0.1, prompt_tokens=100)
+    assert max(each.backlog.num_decodes for each in records) < 56
+
+
 def test_queue_grows_when_its_instance_turns_out_to_be_slow():
     scheduler = create_pool([Role.BOTH])
     first, *_ = [place(scheduler, 0.0) for _ in range(10)]
