@@ -25,8 +25,6 @@ _MIRROR_SECONDS = 0.05
 _MAX_REQUESTS = 64
 # Reports lag behind arrivals, so a request that does not stream has started only once it has seemed so for this long.
 _STARTED_SECONDS = 5.0
-# A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls.
-_MAX_SLOT_WAIT_SECONDS = 5.0
 
 
 class Recalls:
@@ -108,10 +106,11 @@ class Recalls:
         self, flight: Flight, idle: Sequence[Record], spare: Sequence[Record], later_seconds: float, now: float
     ) -> Record | None:
         """Return the instance that would serve a request clearly sooner. ``later_seconds`` of prefill are queued behind it."""
+        may_return = _is_unclaimed(flight, now) and _is_usable(flight.prefill, now)
         # An instance keeps a prompt's KV until the receiver has room, and may have none left for anything else meanwhile.
-        if _is_unclaimed(flight, now) and _is_usable(flight.prefill, now) and not flight.prefill.batch.num_running:
+        if may_return and not flight.prefill.batch.num_running:
             return flight.prefill
-        if now < _get_arrival(flight) + _MAX_SLOT_WAIT_SECONDS:
+        if now < _get_arrival(flight) + MIN_RECALL_SECONDS:
             spare = ()
         if not (idle or spare):
             return None
@@ -124,6 +123,10 @@ class Recalls:
             if flight.demand.model in target.instance.models and target.instance.name not in flight.demand.too_short:
                 slower_tpot = max(0.0, forecast.assess(target).step / flight.tokens_per_event - tpot)
                 seconds[target] = _predict_going(target, forecast) + slower_tpot * forecast.response.num_tokens
+        if may_return:  # Its sender has the whole prompt, and so is quicker than an idle instance unless it has a queue.
+            sender = forecast.assess(flight.prefill)
+            slower_tpot = max(0.0, sender.tpot - tpot)
+            seconds[flight.prefill] = sender.queue + sender.room_wait + slower_tpot * forecast.response.num_tokens
         best = min(seconds, key=seconds.__getitem__, default=None)
         return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
 

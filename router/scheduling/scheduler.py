@@ -98,7 +98,10 @@ class Scheduler:
             return None
         has_stood_still = flight.host.batch.predict_delay(now) > 0 and not flight.is_prefilled
         others = self.registry.records.keys() - {name}
-        successor = self.place(flight.demand.refresh_hits(), replace(failures, excluded=failures.excluded | others), now, rng)
+        demand = flight.demand.refresh_hits()
+        if flight.is_prefilled and target is flight.prefill:
+            demand = replace(demand, hit_ratios={**demand.hit_ratios, name: 1.0})
+        successor = self.place(demand, replace(failures, excluded=failures.excluded | others), now, rng)
         if successor:
             successor.has_left_standstill = has_stood_still
         return successor

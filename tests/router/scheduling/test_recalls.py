@@ -13,10 +13,10 @@ from tests.router.scheduling.pooled import create_pool
 
 
 class Pool:
-    """Two instances, of which ``i0`` has one slot. All requests are dispatched at the time 0."""
+    """The instance ``i0`` has one slot. All requests are dispatched at the time 0."""
 
-    def __init__(self, tpot_objective=0.0):
-        self.scheduler = create_pool([Role.BOTH] * 2, tpot_objective)
+    def __init__(self, tpot_objective=0.0, num_instances=2):
+        self.scheduler = create_pool([Role.BOTH] * num_instances, tpot_objective)
         self.scheduler.pools.update(0.0)
         self.recalled = {}
         self._now = 0.0
@@ -52,15 +52,15 @@ def test_waiting_request_goes_to_an_idle_instance_and_the_running_one_stays(stre
 
 
 @pytest.mark.parametrize(("tpot_objective", "num_free", "num_recalled"), [(0.0, 0, 0), (0.0, 2, 2), (0.05, 2, 0)])
-def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited_long(tpot_objective, num_free, num_recalled):
+def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited(tpot_objective, num_free, num_recalled):
     pool = Pool(tpot_objective)
     pool.send().first_token(0.1)
     for _ in range(4):
         pool.send()
     pool.send("i1", "i1").first_token(0.1)
-    pool.scheduler.report_engine_load("i1", 1, 1.0)
-    pool.scheduler.report_batch("i1", BatchReport(1, 1 + num_free, has_worked=True), 1.0)
-    pool.report(4.0, 4)
+    pool.scheduler.report_engine_load("i1", 1, 0.5)
+    pool.scheduler.report_batch("i1", BatchReport(1, 1 + num_free, has_worked=True), 0.5)
+    pool.report(0.9, 4)
     assert not pool.recalled
     pool.report(20.0, 4)
     assert len(pool.recalled) == num_recalled
@@ -199,3 +199,15 @@ def test_prefilled_request_returns_to_its_kv_unless_that_is_on_its_way(is_loadin
     pool.send("i1", "i1")  # The kept KV leaves no room for this one.
     pool.report(5.0, 1, is_loading=is_loading)
     assert list(pool.recalled) == ([] if is_loading else [handoff])
+
+
+def test_long_prompt_returns_to_a_busy_sender_rather_than_starting_again_on_an_idle_instance():
+    pool = Pool(num_instances=3)
+    pool.send().first_token(0.1)
+    pool.send("i1", "i1").first_token(0.1)
+    pool.scheduler.report_batch("i1", BatchReport(1, 8, has_worked=True), 0.1)
+    handoff = pool.send("i1", "i0", prompt_tokens=100_000, hit_ratios={"i1": 0.99})
+    handoff.prefill_done(0.5)
+    pool.report(5.0, 1)
+    assert pool.recalled[handoff].pair.key == ("i1", "i1")
+    assert pool.recalled[handoff].prediction.uncached_tokens == 1
