@@ -41,6 +41,9 @@ class _Cache:
             self._sizes[key] = size
             self._num_users[key] += 1
             self._unused.pop(key, None)
+        self._evict(max_tokens)
+
+    def _evict(self, max_tokens: float) -> None:
         while self._unused and (self._num_tokens > max_tokens or len(self._unused) > _MAX_SEGMENTS):
             key, _ = self._unused.popitem(last=False)
             if isinstance(key, int):
@@ -48,13 +51,14 @@ class _Cache:
             self._num_tokens -= self._sizes.pop(key)
         self._evicted.trim()
 
-    def release(self, keys: Sequence[Hashable]) -> None:
-        """As in vLLM, the end of a prompt is evicted first."""
+    def release(self, keys: Sequence[Hashable], max_tokens: float) -> None:
+        """As in vLLM, the end of a prompt is evicted first. That happens at once if queued prompts need the room."""
         for key in reversed(keys):
             self._num_users[key] -= 1
             if not self._num_users[key]:
                 del self._num_users[key]
                 self._unused[key] = None
+        self._evict(max_tokens)
 
     def shorten(self, prefixes: _Prefixes, hit_ratio: float) -> float:
         """Return a hit without the evicted segments at its end."""
@@ -93,7 +97,7 @@ class Residency:
                 key = object()
                 num_new = round(flight.num_tokens * (1 - flight.demand.hit_ratios.get(name, 0.0)))
                 cache.acquire({key: num_new}, _measure_capacity(record))
-                cache.release([key])
+                cache.release([key], _measure_capacity(record))
 
     def observe(self, progress: Progress, flight: Flight) -> None:
         if progress is not Progress.DISPATCHED and flight.prefill is not flight.decode:
@@ -104,7 +108,7 @@ class Residency:
     def _release(self, flight: Flight, record: Record) -> None:
         if held := self._held.pop((flight, record), None):
             cache, keys = held
-            cache.release(keys)
+            cache.release(keys, _measure_capacity(record))
 
     def apply(self, demand: Demand) -> Demand:
         """Return the demand without the parts of its hits that have probably been evicted."""

@@ -57,6 +57,13 @@ def test_long_response_keeps_its_prompt():
     assert instance.list_cached("abcdef") == "aef"
 
 
+def test_queued_prompts_evict_a_conversation_as_soon_as_its_response_ends():
+    instance = Instance()
+    first, *_ = (instance.start(name) for name in "abcd")
+    first.finish(0.0, 10)
+    assert instance.list_cached("abcd") == "bcd"
+
+
 def test_shared_system_prompt_counts_once_and_stays():
     instance = Instance(bytes(2 * NUM_TOKENS))
     instance.serve("abcdefgh")
