@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from random import Random
 from typing import Any
 
@@ -14,19 +14,23 @@ from kvferry.router.scheduling.moves import MOVE_SECONDS, Round
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.model.cluster import Cluster
 from kvferry.sim.model.engine import Job
+from kvferry.sim.model.spec import Request
 
 # As in the router, a stream that could not move lets the others go first.
 _BACKOFF_SECONDS = 8.0
 
 
 class Mover:
-    """Knows the flight of each job that is generating."""
+    """Knows the flight of each job that is generating. ``record_route`` is called with the flight of each move."""
 
-    def __init__(self, cluster: Cluster, scheduler: Scheduler, rng: Random) -> None:
+    def __init__(
+        self, cluster: Cluster, scheduler: Scheduler, rng: Random, record_route: Callable[[Request, Flight], None]
+    ) -> None:
         self.num_moves = 0
         self._cluster = cluster
         self._scheduler = scheduler
         self._rng = rng
+        self._record_route = record_route
         self._flights: dict[Job, Flight] = {}
         self._moving: set[Job] = set()
         self._postponed: dict[Job, float] = {}
@@ -71,6 +75,7 @@ class Mover:
             num_left = (job.request.max_tokens or math.inf) - num_generated
             target = moves.choose_target(demand, num_tokens, num_generated, num_left, moves.targets, env.now)
             if target and (flight := self._scheduler.place_move(demand, target.instance.name, env.now, self._rng)):
+                self._record_route(job.request, flight)
                 moves.count_move()
                 moves.reserve_link(target, env.now)
                 self._flights[job].recall = None

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import math
 from collections import ChainMap
-from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, cast
 
@@ -20,64 +20,35 @@ from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
-from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Failures, Flight, PlacementPolicy
+from kvferry.router.scheduling.policy import Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.admission import Gate
 from kvferry.sim.balancer import LEAST_REQUESTS, Balancer
 from kvferry.sim.clients import Clients
 from kvferry.sim.config import Admission, Dispatch
+from kvferry.sim.demands import MODEL, Demands
 from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Gap, Job
-from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.model.spec import CANARY, ClusterSpec, Request
 from kvferry.sim.moves import Mover
-from kvferry.sim.policies import AUTO_REMOTE, JOINT_REMOTE, create_policy
+from kvferry.sim.policies import create_policy
 from kvferry.sim.referee import Referee
 from kvferry.sim.reports import Reporter
-from kvferry.sim.results import Objectives, Outcome
-from kvferry.sim.workload import TOKEN_CHARS, render_prompt
+from kvferry.sim.results import Outcome
+from kvferry.sim.routing import Routing
 
 __all__ = ["Routing", "Simulation"]
 
-_MODEL = "simulated"
-_HIT_WEIGHT = 4.0
 _SCRAPE_SECONDS = 2.0
 _FLUSH_SECONDS = 0.25  # An engine ends its run of steps this long before a scrape, so that its report has them.
 _EXCHANGE_SECONDS = 0.005  # From a router's message to its peers.
 # Exact routing waits this long for each new token of a prompt. It is the speed of vLLM's default tokenizer.
 _TOKENIZE_SECONDS = 3.3e-6
-_MEDIA_BYTES = 4096  # The most that the router counts for an image.
 _CONNECTOR: dict[str, Any] = {"remote_other_ranks": []}  # Identifies KvferryConnector in a prefill response.
-
-
-@dataclass(frozen=True, slots=True)
-class Routing:
-    """The settings of the simulated routers. Each request reaches one of them at random.
-
-    Attributes:
-        policy: A placement policy, or ``least-requests`` for plain balancers in place of the routers.
-        has_objective: They are given the TPOT objective. Otherwise it only judges their results.
-        has_moves: The engines can move running streams.
-        has_recalls: The routers take requests back from an engine's queue for an idle instance.
-    """
-
-    policy: str
-    objectives: Objectives
-    dispatch: Dispatch = Dispatch.VLLM
-    admission: Admission = Admission.OFF
-    has_kv_events: bool = True
-    seed: int = 0
-    num_routers: int = 1
-    has_objective: bool = True
-    has_moves: bool = True
-    has_recalls: bool = True
-
-    @property
-    def tpot_objective(self) -> float:
-        return self.objectives.tpot if self.has_objective and self.policy != AUTO_REMOTE else 0.0
 
 
 class Simulation:
@@ -165,15 +136,15 @@ class _Router:
         self._env = cluster.env
         self._spec = cluster.spec
         self._routing = routing
-        self._is_exact = routing.has_kv_events and routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
         policy = policy or create_policy(
             routing.policy, self._spec.engine, replace(routing.objectives, tpot=routing.tpot_objective)
         )
         self.scheduler = Scheduler(_register(self._spec), policy)
         self._history = None if routing.policy == "load" else RoutingHistory()
+        self._demands = Demands(cluster, routing, self._history)
         self._overlap = Overlap()
         self._rng = Random(routing.seed + (number << 32))
-        self.mover = Mover(cluster, self.scheduler, self._rng)
+        self.mover = Mover(cluster, self.scheduler, self._rng, self._record_route)
         self._controller = self._create_controller()
         self._controller.num_routers = routing.num_routers
         self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._controller)
@@ -185,7 +156,7 @@ class _Router:
         self._mirror = Mirror(self.scheduler)
         self._count_decodes()
         if self._spec.late_instances:
-            self._env.timeout(self._spec.grows_at).callbacks.append(lambda _: self._grow())
+            self._env.timeout(self._spec.grows_at).callbacks.append(lambda _: self._env.process(self._grow()))
 
     def connect(self, peers: Sequence[_Router]) -> None:
         self._peers = peers
@@ -215,9 +186,12 @@ class _Router:
         self._adapters = names
         registry = self.scheduler.registry
         for record in list(registry.records.values()) if names else ():
-            registry.update_instance(replace(record.instance, models=(_MODEL, *names)), self._env.now)
+            registry.update_instance(replace(record.instance, models=(MODEL, *names)), self._env.now)
 
-    def _grow(self) -> None:
+    def _grow(self) -> Generator[Event, Any, None]:
+        has_warm_peer = any(each.batch.worked_at > -math.inf for each in self.scheduler.registry.records.values())
+        if self._routing.has_canaries and has_warm_peer:
+            yield self._env.all_of([self.cluster.decode(name, CANARY, None).finished for name in self._spec.late_instances])
         _set_ready(self.scheduler.registry, _describe_instances(self._spec, self._adapters), self._env.now)
         self._count_decodes()
 
@@ -235,7 +209,7 @@ class _Router:
             if record := self.scheduler.registry.records.get(name):
                 record.num_ranks = engine.spec.num_ranks
                 record.backlog.used_tokens = report.usage * engine.spec.kv_tokens
-                if self._is_exact:
+                if self._demands.is_exact:
                     num_stored = self._spec.store_tokens if name in self.cluster.stores else 0
                     record.backlog.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)
             self.scheduler.report_engine_load(name, engine.num_running + engine.num_waiting, self._env.now, engine.spec.kv_tokens)
@@ -245,22 +219,25 @@ class _Router:
             self.mover.sweep()
 
     def admit(self, request: Request) -> Generator[Event, Any, None]:
-        prefixes = [] if self._is_exact and not request.media else _hash_prompt(request, self._spec.engine.block_tokens)
-        entry = Entry(self._build_demand(request, prefixes), request.tenant, self._env.now)
+        entry = Entry(self._demands.build(request), request.tenant, self._env.now)
         num_new = entry.demand.prompt_tokens * (1 - max(entry.demand.hit_ratios.values(), default=0.0))
         yield self._env.timeout(num_new * _TOKENIZE_SECONDS)
         is_admitted = self._gate is None or (yield from self._gate.enter(entry))
         demand = entry.complete(entry.demand)
         flight = self.scheduler.place(demand, Failures(), self._env.now, self._rng) if is_admitted else None
         while flight:
-            if self._history:
-                self._history.record(prefixes, flight.pair.key)
-                self._outbox.add_route(prefixes, flight.pair.key, {}, self._env.now)
+            self._record_route(request, flight)
             if self._routing.has_recalls and (process := self._env.active_process):
                 flight.recall = partial(self._recall, flight, process)
             flight = yield from self._serve(request, flight)
         if self._gate:
             self._gate.leave(entry)
+
+    def _record_route(self, request: Request, flight: Flight) -> None:
+        if self._history:
+            prefixes = self._demands.hash_prompt(request)
+            self._history.record(prefixes, flight.pair.key)
+            self._outbox.add_route(prefixes, flight.pair.key, {}, self._env.now)
 
     def _recall(self, flight: Flight, serving: Process, target: Record) -> bool:
         successor = self.scheduler.place_recalled(flight, Failures(), target, self._env.now, self._rng)
@@ -310,52 +287,6 @@ class _Router:
         if self._gate:
             self._gate.wake()
 
-    def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
-        """Estimate hits from the routing history. KV events and stores make them exact."""
-        length = request.num_prompt_tokens
-        block_tokens = self._spec.engine.block_tokens
-        stores = self.cluster.stores
-        has_events = self._routing.has_kv_events
-        hits = self._history.match(prefixes) if self._history else {}
-        stored = {}
-        cached = {}
-        is_sglang = self._routing.dispatch is Dispatch.SGLANG
-        is_tokenized = self._history and (has_events or stores) and not is_sglang and not request.media
-        for name, engine in self.cluster.engines.items() if is_tokenized and request.keys else ():
-            if has_events:
-                cached[name] = engine.cache.match(request.keys) / length
-                hits[name] = cached[name]
-            if name in stores and (ratio := stores[name].match(request.keys) / length):
-                stored[name] = ratio
-                hits[name] = max(ratio, hits.get(name, 0.0))
-        return Demand(
-            request.adapter or _MODEL,
-            hit_ratios={name: ratio for name, ratio in hits.items() if ratio},
-            hit_weight=_HIT_WEIGHT,
-            engine=VLLM,
-            needs_handoff=(is_sglang and self._spec.num_prefills > 0) or self._routing.policy == JOINT_REMOTE,
-            prompt_tokens=length if is_tokenized else 0,
-            prompt_bytes=_count_prompt_bytes(request),
-            stored_ratios=stored,
-            stored_bytes_per_token=self._spec.engine.kv_bytes_per_token,
-            fetchers=stores.keys(),
-            streams=request.streams,
-            max_output_tokens=request.max_tokens or 0,
-            min_output_tokens=request.num_output_tokens if request.ignores_eos else 0,
-            num_samples=request.num_samples,
-            is_adapter=bool(request.adapter),
-            num_media=int(request.media is not None),
-            prefixes=prefixes or [(key, count * block_tokens / length) for count, key in enumerate(request.keys, 1)],
-            find_evictions=partial(self._find_evictions, request, cached),
-        )
-
-    def _find_evictions(self, request: Request, cached: Mapping[str, float]) -> dict[str, float]:
-        ratios = {}
-        for name, earlier in cached.items():
-            if earlier >= MIN_HIT_RATIO:
-                ratios[name] = self.cluster.engines[name].cache.match(request.keys) / request.num_prompt_tokens
-        return {name: ratio for name, ratio in ratios.items() if ratio < cached[name]}
-
     def _await_prefill(self, flight: Flight, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
         yield handoff.ended if handoff.is_bootstrapped else job.first_token
         flight.prefill_done(self._env.now, job.request.num_prompt_tokens, job.num_cached)
@@ -376,12 +307,6 @@ class _Router:
             if not prefilled.triggered and self._overlap.reserve(flight, plan, self._usage.get(flight.pair.decode.name, 0.0)):
                 return
         yield prefilled
-
-
-def _count_prompt_bytes(request: Request) -> int:
-    if media := request.media:
-        return (request.num_prompt_tokens - media.num_tokens) * TOKEN_CHARS + min(media.num_bytes, _MEDIA_BYTES)
-    return request.num_prompt_tokens * TOKEN_CHARS
 
 
 def _count_outputs(job: Job, flight: Flight) -> int:
@@ -411,11 +336,6 @@ def _describe_instances(spec: ClusterSpec, adapters: Sequence[str] = ()) -> list
     domains = spec.assign_domains()
     kv_format = KvFormat(engine=VLLM)
     return [
-        Instance(name, role, (_MODEL, *adapters), kv_format, standalone=True, rack=racks[name], nvlink_domain=domains[name])
+        Instance(name, role, (MODEL, *adapters), kv_format, standalone=True, rack=racks[name], nvlink_domain=domains[name])
         for name, role in spec.roles.items()
     ]
-
-
-@lru_cache(maxsize=4096)  # Consecutive runs serve the same requests.
-def _hash_prompt(request: Request, block_tokens: int) -> list[tuple[int, float]]:
-    return hash_prefixes(_MODEL, render_prompt(request, block_tokens).encode()) if request.keys else []

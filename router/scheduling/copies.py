@@ -1,7 +1,8 @@
 """Remembers which instances were just sent a prefix that another one caches. Pure.
 
 A request's hits are looked up when it arrives, and an engine reports a prefix only after computing it. So without this, every
-request of a burst or a queue would be charged for a copy that the first one has already made.
+request of a burst or a queue would be charged for a copy that the first one has already made. A sidecar likewise reads a
+prefix from its peer only once for all requests that wait for it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _LENGTH_TOLERANCE = 0.02
 @dataclass(slots=True)
 class _Prefix:
     length: float
-    periods: dict[str, tuple[float, float]] = field(default_factory=dict)  # When it counts as cached, by instance name.
+    cached_until: dict[str, float] = field(default_factory=dict)  # By instance name.
 
 
 class RecentCopies:
@@ -44,12 +45,8 @@ class RecentCopies:
         if not keys:
             return
         prefix = self._find(demand, best) or _Prefix(_measure(demand, best))
-        ready_at = now + plan.seconds
-        # Requests that queue behind a computation reuse it, but those that arrive during a fetch would each load the prefix.
-        start = ready_at if plan.source else now
-        prefix.periods = {each: period for each, period in prefix.periods.items() if period[1] > now}
-        earlier_start, _ = prefix.periods.get(name, (start, start))
-        prefix.periods[name] = min(start, earlier_start), ready_at + _KEPT_SECONDS
+        prefix.cached_until = {each: end for each, end in prefix.cached_until.items() if end > now}
+        prefix.cached_until[name] = now + plan.seconds + _KEPT_SECONDS
         self._prefixes[keys[-1]] = prefix
         self._prefixes.move_to_end(keys[-1])
         if len(self._prefixes) > _MAX_PREFIXES:
@@ -64,7 +61,7 @@ class RecentCopies:
         prefix = self._find(demand, best)
         if prefix is None:
             return demand
-        copied = {name: best for name, (start, end) in prefix.periods.items() if start <= now < end}
+        copied = {name: best for name, end in prefix.cached_until.items() if now < end}
         return replace(demand, hit_ratios={**demand.hit_ratios, **copied})
 
     def _find(self, demand: Demand, ratio: float) -> _Prefix | None:
@@ -77,7 +74,7 @@ class RecentCopies:
     def _expire(self, now: float) -> None:
         while self._prefixes:
             oldest = next(iter(self._prefixes.values()))
-            if any(end > now for _, end in oldest.periods.values()):
+            if any(end > now for end in oldest.cached_until.values()):
                 return
             self._prefixes.popitem(last=False)
 

@@ -75,11 +75,18 @@ class KvCache:
             else:
                 self._idle[key] = None
 
+    def lease(self, keys: Sequence[int]) -> Allocation:
+        """Pin the cached prefix until it is released."""
+        hits = keys[: self.match(keys) // self._block_tokens]
+        self._pin(hits)
+        return Allocation(hits, 0)
+
     def save(self, keys: Sequence[int]) -> None:
-        """Cache blocks without pinning them. This is for a store, which has no allocations."""
+        """Cache blocks without pinning them, as a store does."""
         for key in reversed(keys):
-            self._idle[key] = None
-            self._idle.move_to_end(key)
+            if key not in self._pins:
+                self._idle[key] = None
+                self._idle.move_to_end(key)
         self._evict()
 
     def _pin(self, keys: Sequence[int]) -> None:

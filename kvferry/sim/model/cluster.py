@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any, cast
 
 from simpy import Environment, Event
 
-from kvferry.common.protocol.restores import PEER_READ_SECONDS
-from kvferry.sim.model.cache import KvCache
 from kvferry.sim.model.engine import Engine, Job
 from kvferry.sim.model.fabric import Fabric
 from kvferry.sim.model.spec import ClusterSpec, Request, Slowdown
+from kvferry.sim.model.stores import Stores
 
 __all__ = ["Cluster", "Handoff"]
 
-# These follow the sidecar's rule for peer reads: the weight of a new timing, and the decay of a skipped peer's.
-_WEIGHT = 0.25
-_DECAY = 0.98
 # How long the connector keeps KV for a queued request. This also frees two full instances that each wait for the other.
 _LEASE_SECONDS = 600.0
 
@@ -60,13 +55,11 @@ class Cluster:
         self.env = env
         self.spec = spec
         self.engines: dict[str, Engine] = {}
-        self.stores: dict[str, KvCache] = {}
         for name, role in spec.roles.items():
             self.engines[name] = Engine(env, name, spec.get_engine(name), caches_prefixes=role.prefills or spec.has_decode_cache)
-            if spec.store_tokens and (role.prefills or spec.has_decode_stores):
-                self.stores[name] = KvCache(spec.store_tokens, spec.engine.block_tokens)
         self._fabric = Fabric(env, spec)
-        self._read_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)  # Per token, by peer and reader.
+        self._stores = Stores(env, spec, self._fabric)
+        self.stores = self._stores.caches
         for name, seconds in spec.cold_starts:
             self.engines[name].cold_seconds = seconds
         for slowdown in spec.slowdowns:
@@ -78,7 +71,7 @@ class Cluster:
     def prefill(self, name: str, request: Request, handoff: Handoff, *, may_fetch: bool = True) -> Job:
         """Send a prefill request. With ``may_fetch``, the instance reads from other stores where that has been faster."""
         job = Job(self.engines[name], request, is_prefill_only=True)
-        self._attach_store(job, may_fetch=may_fetch)
+        self._stores.look_up(job, may_fetch=may_fetch)
         self.env.process(self._prefill(job, handoff))
         return job
 
@@ -88,20 +81,24 @@ class Cluster:
         if handoff:
             job.load = lambda _: self.env.process(self._receive(job, handoff))
         else:
-            self._attach_store(job, may_fetch=may_fetch)
-        job.finished.callbacks.append(lambda _: self._store_output(job))
+            self._stores.look_up(job, may_fetch=may_fetch)
+        job.finished.callbacks.append(lambda _: self._stores.save_output(job))
         job.engine.submit(job)
         return job
 
     def abort(self, handoff: Handoff | None, decode: Job | None) -> None:
         """Abort the jobs of a request. If its decode instance already waits for the KV, the prefill goes on."""
         needs_kv = decode is not None and not decode.engine.abort(decode)
+        if decode:
+            self._stores.release(decode)
         if handoff is None:
             return
         source = handoff.source
         if needs_kv:
             source.is_aborted = True
-        elif not source.engine.abort(source):
+        elif source.engine.abort(source):
+            self._stores.release(source)
+        else:
             self.env.all_of([source.first_token]).callbacks.append(lambda _: _expire(handoff))
 
     def move(self, job: Job, name: str, max_seconds: float = math.inf) -> Generator[Event, Any, bool]:
@@ -144,17 +141,6 @@ class Cluster:
             yield self.env.timeout(slowdown.ends_at - slowdown.starts_at)
             engine.set_slowdown(1.0)
 
-    def _attach_store(self, job: Job, *, may_fetch: bool) -> None:
-        """Let a job that computes its prompt load a prefix from the stores, and save the prompt to its instance's store."""
-        name = job.engine.name
-        if name in self.stores:
-            job.load = lambda _: self._find_stored(job, self.stores if may_fetch else [name])
-            job.first_token.callbacks.append(lambda _: self.stores[name].save(job.keys))
-
-    def _store_output(self, job: Job) -> None:
-        if job.request.output_keys and (store := self.stores.get(job.engine.name)):
-            store.save(job.final_keys)
-
     def _prefill(self, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
         handoff.offered.succeed(job)
         if handoff.is_bootstrapped:
@@ -193,30 +179,6 @@ class Cluster:
         job.has_remote_token = True
         handoff.ended.succeed()
         return end
-
-    def _find_stored(self, job: Job, names: Iterable[str]) -> Event | None:
-        """Start loading a prefix from the named stores, if one has more of it than the engine."""
-        if len(job.allocation.keys) == len(job.keys):
-            return None
-        matches = {name: self.stores[name].match(job.keys) for name in names}
-        return self.env.process(self._load_stored(job, matches)) if max(matches.values()) > job.num_cached else None
-
-    def _load_stored(self, job: Job, matches: dict[str, int]) -> Generator[Event, Any, int]:
-        spec = job.engine.spec
-        reader = job.engine.name
-        costs = self._read_seconds
-        length = max(job.num_cached, matches[reader])
-        peer = max(matches, key=lambda name: (matches[name], -costs[name, reader]))
-        if (num_remote := matches[peer] - length) > 0:
-            if costs[peer, reader] * num_remote < spec.time_tokens(length, matches[peer]):
-                started = self.env.now
-                unsent = yield self._fabric.transfer(peer, reader, num_remote * spec.kv_bytes_per_token, PEER_READ_SECONDS)
-                costs[peer, reader] += _WEIGHT * ((self.env.now - started) / num_remote - costs[peer, reader])
-                length = length if unsent else matches[peer]
-            else:
-                costs[peer, reader] *= _DECAY
-        yield self.env.timeout((length - job.num_cached) * spec.kv_bytes_per_token / spec.host_bandwidth)
-        return length
 
 
 def _expire(handoff: Handoff) -> None:

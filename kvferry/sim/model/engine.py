@@ -23,7 +23,7 @@ from simpy import Environment, Event
 
 from kvferry.sim.model.alarm import Alarm
 from kvferry.sim.model.cache import Allocation, KvCache
-from kvferry.sim.model.spec import EngineSpec, Request
+from kvferry.sim.model.spec import CANARY, EngineSpec, Request
 
 __all__ = ["Engine", "Job"]
 
@@ -402,7 +402,7 @@ class Engine:
         return True
 
     def _note_wait(self, job: Job) -> None:
-        if not (job.is_aborted or job.num_generated):
+        if not (job.is_aborted or job.num_generated or job.request is CANARY):
             self.waits.append(Pause(job.request, job.queued_at, self.env.now))
 
     def _note_pause(self, job: Job) -> None:

@@ -67,6 +67,10 @@ class Request:
         return self.num_prompt_tokens + self.num_samples * self.num_output_tokens
 
 
+CANARY = Request(-1, 0.0, num_prompt_tokens=1, num_output_tokens=1)
+"""A router's own request, which belongs to no client."""
+
+
 class Slowdown(NamedTuple):
     """The steps that the instance ``name`` begins between two times take ``factor`` times as long."""
 

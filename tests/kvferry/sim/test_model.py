@@ -1,6 +1,7 @@
 """The simulator's hardware model, against closed forms and a step-by-step engine."""
 
 from dataclasses import replace
+from unittest.mock import patch
 from random import Random
 from statistics import fmean
 
@@ -194,6 +195,30 @@ def test_prefill_fetches_a_stored_prefix_or_recomputes_it(may_fetch, bandwidth, 
     cluster.env.run()
     job = cluster.prefill("prefill-1", PROMPT, cluster.create_handoff(is_bootstrapped=False), may_fetch=may_fetch)
     assert time_of(job.first_token) == seconds
+
+
+def test_requests_for_one_prefix_share_its_read_from_a_peer():
+    cluster = Cluster(Environment(), replace(SPEC, store_tokens=1000, nic_bandwidth=1e6))
+    cluster.stores["prefill-0"].save(PROMPT.keys)
+    with patch.object(Fabric, "transfer", autospec=True, side_effect=Fabric.transfer) as transfer:
+        jobs = [cluster.decode("prefill-1", PROMPT, None) for _ in range(3)]
+        cluster.env.run()
+    assert transfer.call_count == 1
+    assert all(each.num_cached for each in jobs)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_store_keeps_the_prefix_of_a_request_only_while_it_waits(is_aborted):
+    cluster = Cluster(Environment(), replace(SPEC, store_tokens=1000))
+    store = cluster.stores["prefill-0"]
+    store.save(PROMPT.keys)
+    job = cluster.decode("prefill-0", PROMPT, None)
+    store.save(range(1000, 3000))
+    assert store.match(PROMPT.keys) == len(PROMPT.keys) * SPEC.engine.block_tokens
+    if is_aborted:
+        cluster.abort(None, job)
+    cluster.env.run()
+    assert store.num_used_tokens == 0
 
 
 def test_aborted_local_prefill_ends_with_its_current_step():

@@ -101,4 +101,4 @@ def test_growth_scenario_doubles_both_pools_after_a_third_of_the_requests():
 
     spec, requests = apply_scenario(Scenario.GROWTH, SPEC, [Request(n, n, 2048, 2) for n in range(9)])
     Simulation(spec, build_routing(CONFIG, "prefix", 0), Spy()).run(requests)
-    assert sizes == [(1, 1)] * 3 + [(2, 2)] * 6
+    assert sizes == [(1, 1)] * 4 + [(2, 2)] * 5  # The fourth arrives while the new instances run their canaries.

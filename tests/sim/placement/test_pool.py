@@ -16,8 +16,7 @@ def test_pool_keeps_up_with_the_balancer_on_ordinary_work(name):
     assert not comparison.violations
     assert comparison.goodput >= LOSS
     assert comparison.latency >= LOSS
-    if name != "cold-instance":  # On either side, the one request that meets the cold instance decides this.
-        assert comparison.throughput >= LOSS
+    assert comparison.throughput >= LOSS
     assert comparison.idling is None
 
 
@@ -46,7 +45,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
 )
 def test_no_instance_idles_beside_a_queue_that_was_not_foreseen(seed):
     scenario = draw_scenario(seed)
-    result = measure(scenario, build_simulation(scenario))
+    result = measure(scenario, build_simulation(scenario, has_canaries=False))
     assert not result.violations
     assert result.idling is None
 
@@ -78,7 +77,15 @@ def test_pool_that_is_short_of_kv_does_not_hand_off_to_full_instances():
 
 
 def test_requests_leave_a_cold_instance_for_a_busy_one():
-    assert compare(draw_scenario(600185), max_runs=1).latency >= 1.3
+    scenario = draw_scenario(600185)
+    ours = measure(scenario, build_simulation(scenario, has_canaries=False))
+    theirs = measure(scenario, build_simulation(scenario, "least-requests"))
+    assert theirs.latency >= 1.3 * ours.latency
+
+
+@pytest.mark.parametrize("seed", [760748, 760978], ids=["cold_instance_joins", "prefix_comes_from_a_peer"])
+def test_pool_keeps_up_in_a_short_burst(seed):
+    assert compare(draw_scenario(seed), max_runs=1).throughput >= LOSS
 
 
 @pytest.mark.slow
