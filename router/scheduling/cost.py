@@ -126,6 +126,8 @@ class Pricing:
                 transfer += _WIRE_WEIGHT * outlook.room_wait
             if missed > 0 and self._is_batch_underused(decode, missed):
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
+            if outlook.queue > ttft:  # The response starts in the middle of prefills, which is no worse than waiting for them.
+                mixing += min(1.0, forecast.response.stall_price) * (outlook.queue - ttft)
         if plan.record.instance.name == forecast.demand.prefetched_at:
             ttft -= _PREFETCH_CREDIT * ttft
         return Terms(ttft, tpot, batch, mixing, adapter, stall, compute, copy, spreading, transfer)

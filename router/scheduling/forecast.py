@@ -189,9 +189,14 @@ class Forecast:
             transfer = wire - overlap * min(wire, compute)
         fixed, per_token = profile.handoff.coefficients
         first_step = fixed + per_token * missing + decode.batch.predict_delay(now)
-        first_step += max(0.0, max(outlook.queue, outlook.room_wait) - ready - transfer)
-        if self.demand.has_right_of_way:  # Another tenant keeps refilling that queue, so the request would wait twice.
-            first_step += min(outlook.queue, ready + transfer)
+        if outlook.room_wait or outlook.queue:
+            # The KV is taken up between two chunks of a prompt.
+            chunk_wait = min(
+                outlook.queue - ready - transfer, profile.prefill.predict(1.0, profile.chunk_tokens or self.num_tokens)
+            )
+            if self.demand.has_right_of_way:  # Another tenant keeps refilling that queue, so the request would wait twice.
+                chunk_wait = outlook.queue
+            first_step += max(0.0, chunk_wait, outlook.room_wait - ready - transfer)
         return Prediction(plan, decode, transfer, first_step, outlook.tpot, wire)
 
     def guess_wire_seconds(self, sender: Record, receiver: Record, delay: float = 0.0) -> float:
