@@ -169,8 +169,9 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
-    if flight.demand.model in flight.host.batch.waiting_adapters:  # The prompts ahead may take the adapter slots first.
-        room_wait += max(0.0, ahead)
+    if flight.demand.model in flight.host.batch.waiting_adapters:
+        # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.
+        room_wait = max(waited, room_wait + max(0.0, ahead))
     overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))
     return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
 

@@ -31,7 +31,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
 
 @pytest.mark.parametrize(
     "seed",
-    [300261, 300021, 300072, 300124, 500048, 600070, 610134, 600012],
+    [300261, 300021, 300072, 300124, 500048, 600070, 610134, 600012, 730063],
     ids=[
         "unknown_batch_size",
         "moves_on_a_slow_network",
@@ -41,6 +41,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
         "routers_reach_a_cold_instance_together",
         "handoff_to_a_cold_instance",
         "evicted_screenshots",
+        "adapter_slot_stays_taken",
     ],
 )
 def test_no_instance_idles_beside_a_queue_that_was_not_foreseen(seed):
