@@ -1,9 +1,9 @@
 """The simulator's hardware model, against closed forms and a step-by-step engine."""
 
 from dataclasses import replace
-from unittest.mock import patch
 from random import Random
 from statistics import fmean
+from unittest.mock import patch
 
 import pytest
 from simpy import Environment
