@@ -47,6 +47,7 @@ class Flight:
         queued_seconds: By how much its prefill lengthens its instance's queue.
         recall: Its owner may set this to a function that restarts the request on an instance, and returns whether it did.
         has_left_standstill: The request was recalled from an engine that stood still. It may be the cause, so it now stays.
+        is_complete: It has finished with its whole response.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Flight:
         self.on_report: Callable[..., None] = lambda *_: None
         self.recall: Callable[[Record], bool] | None = None
         self.has_left_standstill = False
+        self.is_complete = False
         self.demand = forecast.demand
         self.prediction = prediction
         self.runners_up = runners_up
@@ -235,6 +237,7 @@ class Flight:
         """Release everything. Pass the ``output_tokens`` of all samples, and only for a complete response."""
         if output_tokens and self.demand.max_output_tokens == 1 and self.pair.is_aggregated:
             self.prefill_done(now)
+        self.is_complete |= output_tokens > 0
         if not self._note(Progress.FINISHED, now):
             return
         self.recall = None

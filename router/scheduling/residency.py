@@ -31,11 +31,13 @@ class _Cache:
     def __init__(self) -> None:
         self._sizes: dict[Hashable, int] = {}
         self._num_tokens = 0
+        self._pending: set[Hashable] = set()  # The segments in use that are not known to have been computed.
         self._num_users = Counter[Hashable]()
         self._unused = OrderedDict[Hashable, None]()
         self._evicted = RecentHashes[bool](_MAX_SEGMENTS)
 
     def acquire(self, sizes: Mapping[Hashable, int], max_tokens: float) -> None:
+        self._pending.update(key for key in sizes if key not in self._sizes)
         for key, size in sizes.items():
             self._num_tokens += size - self._sizes.get(key, 0)
             self._sizes[key] = size
@@ -46,17 +48,27 @@ class _Cache:
     def _evict(self, max_tokens: float) -> None:
         while self._unused and (self._num_tokens > max_tokens or len(self._unused) > _MAX_SEGMENTS):
             key, _ = self._unused.popitem(last=False)
-            if isinstance(key, int):
-                self._evicted.current[key] = self._num_tokens > max_tokens
-            self._num_tokens -= self._sizes.pop(key)
+            self._remove(key, is_gone=self._num_tokens > max_tokens)
         self._evicted.trim()
 
-    def release(self, keys: Sequence[Hashable], max_tokens: float) -> None:
+    def _remove(self, key: Hashable, *, is_gone: bool) -> None:
+        if isinstance(key, int):
+            self._evicted.current[key] = is_gone
+        self._num_tokens -= self._sizes.pop(key)
+
+    def release(self, keys: Sequence[Hashable], max_tokens: float, *, is_computed: bool = True) -> None:
         """As in vLLM, the end of a prompt is evicted first. That happens at once if queued prompts need the room."""
+        if is_computed:
+            self._pending.difference_update(keys)
         for key in reversed(keys):
             self._num_users[key] -= 1
-            if not self._num_users[key]:
-                del self._num_users[key]
+            if self._num_users[key]:
+                continue
+            del self._num_users[key]
+            if key in self._pending:
+                self._pending.remove(key)
+                self._remove(key, is_gone=True)
+            else:
                 self._unused[key] = None
         self._evict(max_tokens)
 
@@ -108,7 +120,7 @@ class Residency:
     def _release(self, flight: Flight, record: Record) -> None:
         if held := self._held.pop((flight, record), None):
             cache, keys = held
-            cache.release(keys, _measure_capacity(record))
+            cache.release(keys, _measure_capacity(record), is_computed=_has_reached(flight, record))
 
     def apply(self, demand: Demand) -> Demand:
         """Return the demand without the parts of its hits that have probably been evicted."""
@@ -123,8 +135,19 @@ class Residency:
         self._caches = {name: cache for name, cache in self._caches.items() if name in records}
 
 
+def _has_reached(flight: Flight, record: Record) -> bool:
+    """Return whether an instance has had a flight's KV, unlike after a recall or a failed move."""
+    if flight.is_complete or Progress.FIRST_TOKEN in flight.times or Progress.TRANSFER_DONE in flight.times:
+        return True
+    return record is flight.prefill and flight.is_prefilled
+
+
 def _measure_segments(prefixes: _Prefixes, num_tokens: int) -> dict[Hashable, int]:
-    return {key: round((end - start) * num_tokens) for (_, start), (key, end) in pairwise(prefixes)}
+    sizes: dict[Hashable, int] = {key: round((end - start) * num_tokens) for (_, start), (key, end) in pairwise(prefixes)}
+    if prefixes:  # Up to a ninth of a prompt follows its last hash.
+        last_key, last_end = prefixes[-1]
+        sizes[last_key, "rest"] = round((1 - last_end) * num_tokens)
+    return sizes
 
 
 def _measure_capacity(record: Record) -> float:

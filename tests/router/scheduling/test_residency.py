@@ -2,6 +2,7 @@
 
 import math
 from random import Random
+from string import ascii_letters
 
 import pytest
 
@@ -62,6 +63,22 @@ def test_queued_prompts_evict_a_conversation_as_soon_as_its_response_ends():
     first, *_ = (instance.start(name) for name in "abcd")
     first.finish(0.0, 10)
     assert instance.list_cached("abcd") == "bcd"
+
+
+def test_recalled_request_leaves_only_what_was_cached_before():
+    instance = Instance()
+    instance.serve("a")
+    for name in "ab":
+        instance.start(name).finish(0.0)
+    assert instance.list_cached("ab") == "a"
+
+
+def test_end_of_a_prompt_takes_room_although_it_has_no_hash():
+    instance = Instance()
+    instance.backlog.max_cached_tokens = 51 * NUM_TOKENS
+    instance.serve(ascii_letters)
+    assert instance.predict_hit("a") < 0.2
+    assert instance.list_cached("bc") == "bc"
 
 
 def test_shared_system_prompt_counts_once_and_stays():
