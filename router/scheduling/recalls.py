@@ -25,6 +25,9 @@ _MIRROR_SECONDS = 0.05
 _MAX_REQUESTS = 64
 # Reports lag behind arrivals, so a request that does not stream has started only once it has seemed so for this long.
 _STARTED_SECONDS = 5.0
+# A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls. Among younger
+# ones, the router cannot tell which already run.
+_MAX_SLOT_WAIT_SECONDS = 5.0
 
 
 class Recalls:
@@ -110,7 +113,7 @@ class Recalls:
         # An instance keeps a prompt's KV until the receiver has room, and may have none left for anything else meanwhile.
         if may_return and not flight.prefill.batch.num_running:
             return flight.prefill
-        if now < _get_arrival(flight) + MIN_RECALL_SECONDS:
+        if now < _get_arrival(flight) + _MAX_SLOT_WAIT_SECONDS:
             spare = ()
         if not (idle or spare):
             return None

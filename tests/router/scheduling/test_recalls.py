@@ -52,15 +52,15 @@ def test_waiting_request_goes_to_an_idle_instance_and_the_running_one_stays(stre
 
 
 @pytest.mark.parametrize(("tpot_objective", "num_free", "num_recalled"), [(0.0, 0, 0), (0.0, 2, 2), (0.05, 2, 0)])
-def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited(tpot_objective, num_free, num_recalled):
+def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited_long(tpot_objective, num_free, num_recalled):
     pool = Pool(tpot_objective)
     pool.send().first_token(0.1)
     for _ in range(4):
         pool.send()
     pool.send("i1", "i1").first_token(0.1)
-    pool.scheduler.report_engine_load("i1", 1, 0.5)
-    pool.scheduler.report_batch("i1", BatchReport(1, 1 + num_free, has_worked=True), 0.5)
-    pool.report(0.9, 4)
+    pool.scheduler.report_engine_load("i1", 1, 1.0)
+    pool.scheduler.report_batch("i1", BatchReport(1, 1 + num_free, has_worked=True), 1.0)
+    pool.report(4.0, 4)
     assert not pool.recalled
     pool.report(20.0, 4)
     assert len(pool.recalled) == num_recalled
