@@ -14,6 +14,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
+from kvferry.router.estimates.engines import Backlog
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.flight import Flight, Progress
@@ -21,6 +22,8 @@ from kvferry.router.scheduling.recent import RecentHashes
 
 # For each instance, of the segments that it caches and of those that it has evicted.
 _MAX_SEGMENTS = 4096
+# Shared prefixes and arriving moves lower an engine's KV per token for a while. So its peak counts, and fades with each prompt.
+_PEAK_RETENTION = 0.98
 
 _Prefixes = Sequence[tuple[int, float]]
 
@@ -31,24 +34,29 @@ class _Cache:
     def __init__(self) -> None:
         self._sizes: dict[Hashable, int] = {}
         self._num_tokens = 0
+        self._max_tokens = math.inf
+        self._peak_kv_share = 0.0
         self._pending: set[Hashable] = set()  # The segments in use that are not known to have been computed.
         self._num_users = Counter[Hashable]()
         self._unused = OrderedDict[Hashable, None]()
         self._evicted = RecentHashes[bool](_MAX_SEGMENTS)
 
-    def acquire(self, sizes: Mapping[Hashable, int], max_tokens: float) -> None:
+    def acquire(self, sizes: Mapping[Hashable, int], backlog: Backlog) -> None:
+        # The size is in the router's tokens, which can be more than the engine's, as with small images.
+        self._peak_kv_share = max(backlog.kv_share, _PEAK_RETENTION * self._peak_kv_share)
+        self._max_tokens = backlog.max_cached_tokens / self._peak_kv_share
         self._pending.update(key for key in sizes if key not in self._sizes)
         for key, size in sizes.items():
             self._num_tokens += size - self._sizes.get(key, 0)
             self._sizes[key] = size
             self._num_users[key] += 1
             self._unused.pop(key, None)
-        self._evict(max_tokens)
+        self._evict()
 
-    def _evict(self, max_tokens: float) -> None:
-        while self._unused and (self._num_tokens > max_tokens or len(self._unused) > _MAX_SEGMENTS):
+    def _evict(self) -> None:
+        while self._unused and (self._num_tokens > self._max_tokens or len(self._unused) > _MAX_SEGMENTS):
             key, _ = self._unused.popitem(last=False)
-            self._remove(key, is_gone=self._num_tokens > max_tokens)
+            self._remove(key, is_gone=self._num_tokens > self._max_tokens)
         self._evicted.trim()
 
     def _remove(self, key: Hashable, *, is_gone: bool) -> None:
@@ -56,7 +64,7 @@ class _Cache:
             self._evicted.current[key] = is_gone
         self._num_tokens -= self._sizes.pop(key)
 
-    def release(self, keys: Sequence[Hashable], max_tokens: float, *, is_computed: bool = True) -> None:
+    def release(self, keys: Sequence[Hashable], *, is_computed: bool = True) -> None:
         """As in vLLM, the end of a prompt is evicted first. That happens at once if queued prompts need the room."""
         if is_computed:
             self._pending.difference_update(keys)
@@ -70,7 +78,7 @@ class _Cache:
                 self._remove(key, is_gone=True)
             else:
                 self._unused[key] = None
-        self._evict(max_tokens)
+        self._evict()
 
     def shorten(self, prefixes: _Prefixes, hit_ratio: float) -> float:
         """Return a hit without the evicted segments at its end."""
@@ -98,7 +106,7 @@ class Residency:
             elif (flight, record) not in self._held:
                 cache = self._caches.setdefault(record.instance.name, _Cache())
                 sizes = _measure_segments(prefixes, flight.num_tokens)
-                cache.acquire(sizes, _measure_capacity(record))
+                cache.acquire(sizes, record.backlog)
                 self._held[flight, record] = cache, list(sizes)
 
     def add_text(self, flight: Flight) -> None:
@@ -108,8 +116,8 @@ class Residency:
             if cache := self._caches.get(name):
                 key = object()
                 num_new = round(flight.num_tokens * (1 - flight.demand.hit_ratios.get(name, 0.0)))
-                cache.acquire({key: num_new}, _measure_capacity(record))
-                cache.release([key], _measure_capacity(record))
+                cache.acquire({key: num_new}, record.backlog)
+                cache.release([key])
 
     def observe(self, progress: Progress, flight: Flight) -> None:
         if progress is not Progress.DISPATCHED and flight.prefill is not flight.decode:
@@ -120,7 +128,7 @@ class Residency:
     def _release(self, flight: Flight, record: Record) -> None:
         if held := self._held.pop((flight, record), None):
             cache, keys = held
-            cache.release(keys, _measure_capacity(record), is_computed=_has_reached(flight, record))
+            cache.release(keys, is_computed=_has_reached(flight, record))
 
     def apply(self, demand: Demand) -> Demand:
         """Return the demand without the parts of its hits that have probably been evicted."""
@@ -148,8 +156,3 @@ def _measure_segments(prefixes: _Prefixes, num_tokens: int) -> dict[Hashable, in
         last_key, last_end = prefixes[-1]
         sizes[last_key, "rest"] = round((1 - last_end) * num_tokens)
     return sizes
-
-
-def _measure_capacity(record: Record) -> float:
-    """Return a cache's size in the router's tokens, which can be more than the engine's, as with small images."""
-    return record.backlog.max_cached_tokens / record.backlog.kv_share
