@@ -20,6 +20,7 @@ from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.demand import MAX_LOOKUP_AGE_SECONDS
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
@@ -222,8 +223,10 @@ class _Router:
         entry = Entry(self._demands.build(request), request.tenant, self._env.now)
         num_new = entry.demand.prompt_tokens * (1 - max(entry.demand.hit_ratios.values(), default=0.0))
         yield self._env.timeout(num_new * _TOKENIZE_SECONDS)
+        expires_at = self._env.now + MAX_LOOKUP_AGE_SECONDS
         is_admitted = self._gate is None or (yield from self._gate.enter(entry))
-        demand = entry.complete(entry.demand)
+        is_stale = entry.demand.stored_ratios and self._env.now >= expires_at
+        demand = entry.complete(self._demands.build(request) if is_stale else entry.demand)
         flight = self.scheduler.place(demand, Failures(), self._env.now, self._rng) if is_admitted else None
         while flight:
             self._record_route(request, flight)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Protocol
 
 from kvferry.errors import Reason
@@ -90,7 +91,9 @@ class Permit:
         if rejection:
             error, self.retry_after = rejection
             raise error
-        return self._entry.complete(changed or demand)
+        if changed:
+            demand = replace(changed, too_short=demand.too_short)
+        return self._entry.complete(demand)
 
     def note_event(self, event: steps.RequestEvent) -> None:
         """Track whether the request is waiting for a sidecar's KV blocks.

@@ -10,6 +10,9 @@ from kvferry.router.fleet.instances import REFERENCE
 
 __all__ = ["Demand", "Failures"]
 
+MAX_LOOKUP_AGE_SECONDS = 5.0
+"""Stores report no evictions to routers, so a request that has queued for this long has its stored prefix looked up again."""
+
 
 @dataclass(slots=True)  # It is never modified, but a frozen dataclass takes four times as long to create.
 class Demand:

@@ -92,6 +92,7 @@ class QueuedPrefetch:
     async def _run(self) -> None:
         prefetcher = self._prefetcher
         demand, prefix = await self._look_up()
+        self._demand = demand
         if prefix is None:
             return
         if (expected := prefetcher.preview(demand)) is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -15,7 +16,7 @@ from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads.bodies import is_batch
-from kvferry.router.scheduling.policy import Demand
+from kvferry.router.scheduling.demand import MAX_LOOKUP_AGE_SECONDS, Demand
 
 __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
 
@@ -59,9 +60,15 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             return demand
         search = partial(self._backend.prefixes.search, demand, body, self.call.headers, path=path)
         found = await search()
+        now = self._backend.clock.now
+        expires_at = now() + MAX_LOOKUP_AGE_SECONDS if found and found[1] else math.inf
 
         async def look_up() -> tuple[Demand, StoredPrefix | None]:
-            return found or await search(is_queued=True) or (demand, None)
+            latest = found
+            if found is None or now() >= expires_at:
+                latest = await search(is_queued=True) or found
+            refined, prefix = latest or (demand, None)
+            return self._add_homes(refined, is_looked_up=latest is not None), prefix
 
         if self._backend.prefixes.has_stores:
             self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)

@@ -178,7 +178,7 @@ class PrefixFinder:
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt = body.get("cache_salt") or ""
         root = tuple(filter(None, (adapter, salt)))
-        turn = None if demand.num_media else self._tokenizer.recall(body, path)
+        turn = None if demand.num_media or is_queued else self._tokenizer.recall(body, path)
         if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
             if turn.needs_rendering:
                 _ = self._spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from kvferry.control import Acquire, Empty
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.proto.codec import api
+from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from tests.fakes.cluster import eventually
 from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, store_fleet
 from tests.support.daemons import LAYOUT
@@ -134,6 +136,40 @@ async def test_routing_by_predicted_ttft_prefetches_from_a_peer_only_if_that_is_
                 await (eventually(lambda: previews, "the policy was asked") if seconds else wait_for_prompt(fleet, "p"))
             assert len(prefetches) == (not seconds)
         assert [plan.source and plan.source.instance.label for plan, _ in previews] == [None, "d"]
+
+
+async def test_prefix_that_was_evicted_in_a_long_queue_no_longer_counts(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.request.MAX_LOOKUP_AGE_SECONDS", 0)
+    behind = []
+    reach_head = QueuedPrefetch.start
+    monkeypatch.setattr(QueuedPrefetch, "start", lambda self: behind.append(self))  # noqa: PLW0108 - A method gets self.
+    async with store_fleet(tmp_path, **ONE_AT_A_TIME) as fleet:
+        await asyncio.gather(fleet.add("p1"), fleet.add("p2"), fleet.add("d", has_store=False))
+        await store_and_list(fleet, "p1")
+        cluster = fleet.cluster.router.cluster
+        place = cluster.scheduler.place = Mock(wraps=cluster.scheduler.place)
+
+        async def is_unlisted():
+            return not await fleet.cluster.directory.locate(compute_keys(PROMPT, ""))
+
+        async with queued(fleet, PROMPT):
+            assert next(iter(cluster.gate.controller.waiting)).demand.stored_ratios
+            await fleet.store("p1", "x" * STORE_BLOCKS * LAYOUT.block_tokens)
+            await eventually(is_unlisted, "the prompt is evicted")
+            reach_head(behind[0])
+            await behind[0]._task
+        assert not place.call_args.args[0].stored_ratios
+
+
+async def test_prefetched_request_still_avoids_an_instance_whose_context_is_too_short(tmp_path, prefetches, monkeypatch):
+    async with store_fleet(tmp_path, **ONE_AT_A_TIME) as fleet:
+        await asyncio.gather(fleet.add("p1"), fleet.add("p2"), fleet.add("d", has_store=False))
+        await store_and_list(fleet, "p1")
+        too_short = frozenset({fleet.servers["p1"].url})
+        monkeypatch.setattr("kvferry.router.backends.proxy.request.find_too_short", Mock(return_value=too_short))
+        async with queued(fleet, PROMPT):
+            await eventually(lambda: prefetches, "the request has prefetched")
+        assert not fleet.servers["p1"].asked
 
 
 async def test_only_the_head_of_the_queue_is_prefetched(tmp_path, prefetches):
