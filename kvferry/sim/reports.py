@@ -32,6 +32,8 @@ class Reporter:
 
     def _add_steps(self, num_steps: int, seconds: float, batch: int, context: float, num_prompt: int, num_pairs: float) -> None:
         """Count a step once for each data-parallel rank that works in it. If some ranks prefill, only those count."""
+        if not self.engine.num_steps:  # The connector does not time the first step, which may compile kernels.
+            return
         spec = self.engine.spec
         num_decoding_ranks = min(spec.num_ranks, batch)
         num_ranks = spec.count_prefilling_ranks(num_prompt, num_pairs) if num_pairs else num_decoding_ranks

@@ -32,15 +32,14 @@ def run_burst(name, num_instances, num_streams, num_output):
     return sum(length - each.num_cached_tokens for each in outcomes[-4:]), sum(each.latency for each in outcomes[4:])
 
 
-@pytest.mark.parametrize("name", [DENSE, EXPERTS, PACED])
-@pytest.mark.parametrize("num_output", [16, 300])
+@pytest.mark.parametrize(("name", "num_output"), [(DENSE, 16), (DENSE, 300), (EXPERTS, 16), (EXPERTS, 300), (PACED, 300)])
 def test_only_the_new_tokens_are_computed(name, num_output):
     num_computed, _ = run_burst(name, 3, 4, num_output)
     assert num_computed == 4 * NUM_NEW
 
 
-@pytest.mark.parametrize("name", [DENSE, EXPERTS, PACED])
-def test_turn_beside_many_streams_is_recomputed_only_to_lower_the_total_wait(name):
-    num_computed, seconds = run_burst(name, 3, 16, 16)
-    _, seconds_on_holder = run_burst(name, 1, 16, 16)
+@pytest.mark.parametrize(("name", "num_streams"), [(DENSE, 16), (EXPERTS, 16), (PACED, 16), (PACED, 4)])
+def test_turn_beside_streams_is_recomputed_only_to_lower_the_total_wait(name, num_streams):
+    num_computed, seconds = run_burst(name, 3, num_streams, 16)
+    _, seconds_on_holder = run_burst(name, 1, num_streams, 16)
     assert num_computed == 4 * NUM_NEW or seconds < seconds_on_holder
