@@ -157,7 +157,7 @@ class _Router:
         self._mirror = Mirror(self.scheduler)
         self._count_decodes()
         if self._spec.late_instances:
-            self._env.timeout(self._spec.grows_at).callbacks.append(lambda _: self._env.process(self._grow()))
+            self._env.process(self._grow())
 
     def connect(self, peers: Sequence[_Router]) -> None:
         self._peers = peers
@@ -190,6 +190,7 @@ class _Router:
             registry.update_instance(replace(record.instance, models=(MODEL, *names)), self._env.now)
 
     def _grow(self) -> Generator[Event, Any, None]:
+        yield self._env.timeout(self._spec.grows_at)
         has_warm_peer = any(each.batch.worked_at > -math.inf for each in self.scheduler.registry.records.values())
         if self._routing.has_canaries and has_warm_peer:
             yield self._env.all_of([self.cluster.decode(name, CANARY, None).finished for name in self._spec.late_instances])
