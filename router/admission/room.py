@@ -70,9 +70,10 @@ def has_decode_room(record: Record, profile: Profile, num_routers: int, *, num_p
     # Responses that wait for an adapter slot take no room, and the engine must see those that can pass them.
     if not num_requests or record.batch.num_slots == math.inf or count_adapters(record) > record.batch.max_adapters:
         return True
-    # These many requests of the present sizes fill it. Rounding keeps a number of batch slots whole.
-    fill = measure_occupancy(record, profile).measure_fill()
-    num_slots = max(1.0, round((num_requests - backlog.num_distant) / fill, 3))
+    # These many sequences of the present sizes fill it. Rounding keeps a number of batch slots whole.
+    occupancy = measure_occupancy(record, profile)
+    num_slots = max(1.0, round(occupancy.num_sequences / occupancy.measure_fill(), 3))
+    mean_samples = occupancy.num_sequences / (num_requests - backlog.num_distant)
     num_arriving = _count_arriving(num_slots, record, profile)
     if leaves_headroom:
         num_reserved = math.ceil(num_slots * _RESERVED_FRACTION)
@@ -80,16 +81,17 @@ def has_decode_room(record: Record, profile: Profile, num_routers: int, *, num_p
     else:
         limit = round(num_slots + 2 * num_arriving)
     num_prefilling = min(backlog.num_awaiting_prefill, _MIN_LOAD * num_prefills)
-    limit = min(limit, int(_MAX_BATCHES * num_slots) + num_prefilling)
+    limit = min(limit, int(_MAX_BATCHES * num_slots + num_prefilling * mean_samples))
+    max_requests = limit / mean_samples
     if backlog.responses.num_extra_samples >= 1 and not leaves_headroom:  # Samples free their slots before their request ends.
-        limit += 1
+        max_requests = round(max_requests) + 1
     # A router sees the end of its own requests first, and would keep all slots. So the others may always take their part.
     num_own = backlog.num_decodes - backlog.num_mirrored_decodes
-    return num_requests < limit or num_own < limit / max(2, num_routers)
+    return num_requests < round(max_requests, 3) or num_own < max_requests / max(2, num_routers)
 
 
 def _count_arriving(num_slots: float, record: Record, profile: Profile) -> float:
-    """Return how many requests must have been admitted ahead to keep a batch full, by Little's law."""
+    """Return how many sequences must have been admitted ahead to keep a batch full, by Little's law."""
     num_each = num_slots / record.num_ranks
     tpot = profile.predict_step(num_each, num_each * profile.prompt_tokens.value) / profile.tokens_per_step.value
     decode_seconds = max(tpot * profile.output_tokens.value, _DISPATCH_SECONDS)

@@ -83,3 +83,7 @@ def test_estimates_are_not_misled_by(seed):
 
 def test_later_flood_does_not_take_the_headroom_of_an_earlier_one():
     assert "VIOLATION" not in simulate("--seed=600005")
+
+
+def test_request_with_many_samples_does_not_enlarge_the_headroom():
+    assert "VIOLATION" not in simulate("--seed=895201")
