@@ -15,7 +15,7 @@ import msgspec
 from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting, surviving
 from kvferry.common.waiting import wait_for_event
-from kvferry.errors import ConfigError
+from kvferry.errors import ConfigError, KvferryError
 from kvferry.router.scheduling.peers.messages import Batch, Route
 from kvferry.router.scheduling.peers.mirror import HEARTBEAT_SECONDS, Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
@@ -26,6 +26,7 @@ from kvferry.router.shared.streams import Pump, Stream
 
 _DECODER = msgspec.msgpack.Decoder(Batch)
 _ROUTE_DECODER = msgspec.msgpack.Decoder(list[Route])
+_LAST_BATCH_SECONDS = 0.25
 
 
 class FlightExchange:
@@ -67,6 +68,14 @@ class FlightExchange:
         finally:
             self._scheduler.outbox = None
             self._mirror.clear(self._now())
+            if outbox.has_peers:
+                await self._send_last(stream, outbox)
+
+    async def _send_last(self, stream: Stream, outbox: Outbox) -> None:
+        """Report the requests that ended just before the router stopped. Its peers would otherwise count them for seconds."""
+        with suppress(KvferryError, TimeoutError):
+            async with asyncio.timeout(_LAST_BATCH_SECONDS):
+                await stream.append(self._encode(outbox.take(self._now())))
 
     @restarting("the sending of requests to other routers")
     async def _send(self, stream: Stream, outbox: Outbox, has_news: asyncio.Event) -> None:

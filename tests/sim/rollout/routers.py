@@ -76,6 +76,7 @@ class Router:
             await asyncio.wait([each.task for each in histories])
         for task in self._tasks:
             task.cancel()
+        await asyncio.wait(self._tasks)
         self._directory.is_cut = True
 
     def create_request(self, name, body):

@@ -44,6 +44,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
         pytest.param(700955, id="a bystander's error arrives after a suspect's second crash has ended the suspect"),
         pytest.param(701444, id="a query precedes its request's first decode attempt"),
         pytest.param(701510, id="a stream fails over in a pool whose proxy drops headers"),
+        pytest.param(890638, id="a router stops as soon as its last request has ended"),
     ],
 )
 def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
