@@ -202,6 +202,7 @@ class _Router:
         self._controller.num_decode_instances = sum(each.instance.role.decodes for each in records)
 
     def scrape(self, reporters: Sequence[Reporter]) -> None:
+        self.scheduler.pools.update(self._env.now)  # A router does this several times between two scrapes.
         for reporter in reporters:
             engine = reporter.engine
             name = engine.name
@@ -216,7 +217,6 @@ class _Router:
                     record.backlog.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)
             self.scheduler.report_engine_load(name, engine.num_running + engine.num_waiting, self._env.now, engine.spec.kv_tokens)
             self.scheduler.report_batch(name, report, self._env.now)
-        self.scheduler.pools.update(self._env.now)
         if self._routing.has_moves:
             self.mover.sweep()
 
