@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from operator import mul
 
 from kvferry.common.protocol.steps import StepTotals
 from kvferry.router.estimates.activity import Activity
 from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit, Ratio, Samples
 from kvferry.router.estimates.lengths import Lengths, Responses
-from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Timing, fade_slowdown, learn_slowdown
+from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Slowdown, Timing
 from kvferry.router.estimates.stalls import Streams
 
 __all__ = ["Backlog", "Profile", "prefill_features"]
@@ -56,8 +56,6 @@ class Profile:
         output_steps: The tokens of recent responses after their first.
         tpots: The time per output token of recent streams.
         stall_seconds: The mean time of the prefill that a busy instance is running. Long ones weigh more.
-        busy_share_at_arrival: The part of their time for which the instances were prefilling when recent requests arrived.
-        crowding_at_arrival: How scarce idle instances were then, from 0 to 1. With bursts, both exceed their means over time.
         min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
     """
 
@@ -83,14 +81,19 @@ class Profile:
         self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
         self.stall_seconds = Ratio(0.1)
-        self.busy_share_at_arrival = Ratio(0.0)
-        self.crowding_at_arrival = Ratio(0.0)
         self.min_prefill_latency = math.inf
 
     @property
     def fixed_step_seconds(self) -> float:
         """The time of a step on an idle instance."""
         return self.predict_step(1, 0)
+
+    @property
+    def prompt_cost(self) -> float:
+        """How many output tokens an idle instance generates in the time that a mean prompt takes without a cached prefix."""
+        num_tokens = self.prompt_tokens.value
+        seconds = self.prefill.predict(*self.describe_prefill(num_tokens, num_tokens))
+        return seconds * self.tokens_per_step.value / self.fixed_step_seconds
 
     @property
     def brief_prefill_seconds(self) -> float:
@@ -113,8 +116,6 @@ class Profile:
     def fade(self, retention: float, now: float) -> None:
         """Forget with time, however few requests there are. Hand-offs that were too slow to be chosen get another try."""
         self.lengths.fade(retention)
-        self.busy_share_at_arrival.fade(retention)
-        self.crowding_at_arrival.fade(retention)
         for mean in (self.stall_seconds, self.output_tokens, self.expected_tokens, self.prompt_tokens, self.prefill_seconds):
             mean.fade(retention)
         if self.handoff.num_samples and now > self.handed_off_at + _EXPIRY_SECONDS:
@@ -168,8 +169,8 @@ class Backlog:
     _recent_seconds: float = 0.0
     _recent_at: float = -math.inf
     _recent_window: float = 1.0
-    _log_slowdown: float = 0.0
-    _slowdown_at: float = -math.inf
+    _log_slowdown: InitVar[float] = 0.0  # This and the next keep the signature of earlier releases.
+    _slowdown_at: InitVar[float] = -math.inf
     _sample_since: float = 0.0
     _sample_size: int = 0
     _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The summed features of the prefills in the current sample.
@@ -197,8 +198,8 @@ class Backlog:
     prefills_timed_at: float = -math.inf
     num_recent_handoffs: float = 0.0
     num_recent_responses: float = 0.0
-    _log_step_slowdown: float = 0.0
-    _step_slowdown_at: float = -math.inf
+    _prefill_slowdown: Slowdown = field(default_factory=Slowdown)
+    _step_slowdown: Slowdown = field(default_factory=Slowdown)
     receiving_until: float = -math.inf
     max_cached_tokens: float = math.inf
     freed_at: float = -math.inf
@@ -236,23 +237,21 @@ class Backlog:
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""
-        return fade_slowdown(self._log_slowdown, now - self._slowdown_at)
+        return self._prefill_slowdown.get(now)
 
     def get_step_slowdown(self, now: float) -> float:
         """Return the same for its decode steps."""
-        return fade_slowdown(self._log_step_slowdown, now - self._step_slowdown_at)
+        return self._step_slowdown.get(now)
 
     def learn_prefills(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
         earlier = self.get_slowdown(now)
-        self._log_slowdown = learn_slowdown(fit, timings, earlier)
-        self._slowdown_at = now
+        self._prefill_slowdown.learn(fit, timings, now)
         seconds_left = self.busy_until - max(now, self._foreign_until)
         if seconds_left > 0:
             self.busy_until += seconds_left * (self.get_slowdown(now) / earlier - 1)
 
     def learn_steps(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
-        self._log_step_slowdown = learn_slowdown(fit, timings, self.get_step_slowdown(now))
-        self._step_slowdown_at = now
+        self._step_slowdown.learn(fit, timings, now)
 
     def get_recent_prefill_seconds(self, window: float, now: float) -> float:
         """Return the prefill time that it received within about the last ``window`` seconds."""

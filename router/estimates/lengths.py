@@ -8,10 +8,13 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.fits import Ratio
 
-# A second of TPOT costs this many seconds of TTFT, times the square root of the response's length: about 100 at 500 tokens.
-# With a constant price, a few short responses would keep prefills off a whole instance. With the length itself, long responses
-# would make prompts queue for many seconds.
-_TPOT_PRICE = 4.5
+# A second of TPOT costs this many seconds of TTFT, times the fourth root of the response's length and of the prompts' cost:
+# about 50 for a chat. Users who send long prompts expect to wait for them, and a long response suffers its TPOT for longer.
+_TPOT_PRICE = 7.4
+# A second of TPOT delays a response's end by its length. At a price far above that, a closed loop would lose throughput.
+_MAX_PRICE_PER_TOKEN = 1.5
+# Prompts cost at least this, because no user notices a TTFT of a few steps.
+_MIN_PROMPT_COST = 3.0
 # Short responses suffer most from a stall, but soon end. So they raise its price to at most this multiple.
 _MAX_SHORT_FACTOR = 2.5
 # A limit above this is rarely reached, so it says nothing about the length.
@@ -71,8 +74,8 @@ class Lengths:
         length.add(num_tokens)
         inverse.add(1 / num_tokens if num_tokens > 1 else 0.0)
 
-    def predict(self, min_tokens: int, max_tokens: int) -> Response:
-        """Predict a response within these bounds, of which 0 is none."""
+    def predict(self, min_tokens: int, max_tokens: int, prompt_cost: float) -> Response:
+        """Predict a response within these bounds, of which 0 is none. ``prompt_cost`` is a mean prefill in output tokens."""
         length = max_tokens if 0 < max_tokens <= _MAX_TELLING_LIMIT else self._overall.value
         inverse = 0.0
         if means := self._means.get(max_tokens.bit_length()):
@@ -82,7 +85,8 @@ class Lengths:
         if length <= 1:
             return Response(1.0, 0.0, 0.0)
         inverse = min(max(inverse, 1 / length), _MAX_SHORT_FACTOR / length, 1 / max(min_tokens, 1))
-        tpot_price = _TPOT_PRICE * math.sqrt(length)
+        tpot_price = _TPOT_PRICE * (length * max(prompt_cost, _MIN_PROMPT_COST)) ** 0.25
+        tpot_price = min(tpot_price, _MAX_PRICE_PER_TOKEN * length)
         return Response(length, tpot_price, tpot_price * inverse)
 
     def fade(self, retention: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from operator import itemgetter
 
 from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit
 
@@ -18,24 +19,56 @@ _NUM_PRIOR_STEPS = 2
 # A smaller difference is noise, and must not decide between equal instances.
 _MIN_ERROR = 0.05
 _MAX_ERROR = math.log(8)
+_MIN_SECONDS = 1e-6
 # The curve learns the rest of each slowdown. An error of its own, as at a new batch size, would otherwise stay the instance's.
 _EXPLAINED = 0.75
 
 
-def fade_slowdown(log_slowdown: float, age_seconds: float) -> float:
-    """Return a slowdown as a factor. It fades, because an instance that is avoided for being slow yields no timings."""
-    return math.exp(log_slowdown * math.exp(-age_seconds / (2 * FADE_SECONDS))) if log_slowdown else 1.0
+class Slowdown:
+    """The ratio of one instance's times to the shared curve.
 
+    It follows later changes of the curve. At a new batch size, the first instance to report would otherwise keep an error that
+    the curve has since learnt from its peers.
+    """
 
-def learn_slowdown(fit: LinearFit, timings: Sequence[Timing], slowdown: float) -> float:
-    """Train the shared ``fit`` with one instance's timings, and return the logarithm of that instance's new slowdown."""
-    for features, seconds, _ in timings:
-        fit.add(features, seconds / slowdown**_EXPLAINED)
-    total = _NUM_PRIOR_STEPS * math.log(slowdown)
-    num_steps = float(_NUM_PRIOR_STEPS)
-    for features, seconds, count in timings:
-        error = math.log(max(seconds, 1e-6) / max(fit.predict(*features), 1e-6))
-        total += count * max(-_MAX_ERROR, min(error, _MAX_ERROR))
-        num_steps += count
-    mean = total / num_steps
-    return mean if abs(mean) > _MIN_ERROR else 0.0
+    __slots__ = ("_coefficients", "_features", "_fit", "_learnt_at", "_log_ratio", "_predicted")
+
+    def __init__(self) -> None:
+        self._log_ratio = 0.0
+        self._learnt_at = -math.inf
+        self._fit: LinearFit | None = None
+        self._coefficients: Sequence[float] = ()
+        self._features: Sequence[float] = ()  # Those of its most frequent steps, for which the curve gave ``_predicted``.
+        self._predicted = 0.0
+
+    def get(self, now: float) -> float:
+        """Return the factor. It fades, because an instance that is avoided for being slow yields no timings."""
+        fit = self._fit
+        if fit and fit.coefficients is not self._coefficients:
+            earlier = self._predicted
+            self._follow(fit)
+            self._log_ratio += math.log(earlier / self._predicted)
+        if abs(self._log_ratio) <= _MIN_ERROR:
+            return 1.0
+        return math.exp(self._log_ratio * math.exp((self._learnt_at - now) / (2 * FADE_SECONDS)))
+
+    def learn(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
+        """Train the shared ``fit`` and this factor with the instance's timings."""
+        slowdown = self.get(now)
+        for features, seconds, _ in timings:
+            fit.add(features, seconds / slowdown**_EXPLAINED)
+        total = _NUM_PRIOR_STEPS * math.log(slowdown)
+        num_steps = float(_NUM_PRIOR_STEPS)
+        for features, seconds, count in timings:
+            error = math.log(max(seconds, _MIN_SECONDS) / max(fit.predict(*features), _MIN_SECONDS))
+            total += count * max(-_MAX_ERROR, min(error, _MAX_ERROR))
+            num_steps += count
+        self._log_ratio = total / num_steps
+        self._learnt_at = now
+        self._features, _, _ = max(timings, key=itemgetter(2))
+        self._follow(fit)
+
+    def _follow(self, fit: LinearFit) -> None:
+        self._fit = fit
+        self._coefficients = fit.coefficients
+        self._predicted = max(fit.predict(*self._features), _MIN_SECONDS)

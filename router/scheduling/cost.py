@@ -11,29 +11,22 @@ from typing import NamedTuple
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
-from kvferry.router.scheduling.occupancy import count_adapters, has_adapter
 from kvferry.router.scheduling.recalls import MIN_RECALL_SECONDS
 from kvferry.router.scheduling.terms import Terms
 from kvferry.types import Role
 
 # A response that has run for a while is less likely to be a short one, so a stall costs it this part of what it did at first.
-STALL_WEIGHT = 0.5
-# A second of prefill costs later prompts one second, and this many more on an instance that prefills all the time.
+STALL_WEIGHT = 0.33
+# A second of prefill costs later prompts one second, and this many more on an instance of a fixed role that is always busy.
 _BUSY_WEIGHT = 2.0
-# An instance that has no other response gets this part of the prompts of its whole pool next.
-_LONE_WEIGHT = 0.75
 # Under a TPOT objective, a young response bars all prompts from its instance. Mixing then costs this many times as much.
 _OBJECTIVE_WEIGHT = 8.0
-# A response that fills its instance costs this part of its own TPOT.
-_FILL_WEIGHT = 0.5
 # A second's worth of copied prefix costs the first in an idle pool, and the second more as the pool nears saturation.
 _MIN_COPY_WEIGHT = 1.0
 _COPY_WEIGHT = 20.0
 # The same for a prefix that is sent although another decode instance caches it.
 _DECODE_COPY_WEIGHT = 0.1
 _WIRE_WEIGHT = 4.0
-# The last adapter slot of an instance costs this part of the time for which it is held.
-_ADAPTER_WEIGHT = 0.3
 # An instance is underused if it has been busy for less than this part of the time of the one that caches the prefix.
 _UNDERUSED = 0.6
 # No request waits longer than this so that an idle instance stays free for later prompts, or keeps its cached prefixes.
@@ -56,13 +49,16 @@ class PrefillLoad(NamedTuple):
 
 
 def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) -> float:
-    """Return how many prefills a new response meets on an instance. Each stalls it, or queues elsewhere because of it."""
-    return busy_share + _LONE_WEIGHT * load.busy_share * (load.num_instances - 1) / (1 + num_others)
+    """Return how many prefills a new response meets on an instance. Each stalls it, or queues elsewhere because of it.
+
+    An instance that has no other response would get the prompts of its whole pool next.
+    """
+    return busy_share + load.busy_share * (load.num_instances - 1) / (1 + num_others)
 
 
 def weigh_later_prompts(record: Record, busy_share: float) -> float:
-    """Return the extra wait of later prompts for each second of a prefill. It never keeps a pooled instance idle."""
-    return _BUSY_WEIGHT * busy_share if record.load or record.instance.role is not Role.BOTH else 0.0
+    """Return the extra wait of later prompts for each second of a prefill. A pool's instances gain by staying busy."""
+    return 0.0 if record.instance.role is Role.BOTH else _BUSY_WEIGHT * busy_share
 
 
 class Pricing:
@@ -94,17 +90,12 @@ class Pricing:
         self._prefill_hit = forecast.get_hit_ratio(self._holder)
         self._decode_holder = max(decodes, key=forecast.get_hit_ratio)
         self._decode_hit = forecast.get_hit_ratio(self._decode_holder)
-        self._adapter_scarcity = _measure_adapter_scarcity(decodes) if forecast.demand.is_adapter else 0.0
-        # The first requests of a burst find a quiet pool, and are then stalled by the rest. So earlier arrivals count too.
-        profile = forecast.profile
-        self._coming_load = PrefillLoad(max(load.busy_share, profile.busy_share_at_arrival.value), load.num_instances)
-        max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, self._coming_load)
-        self._exposure_price = min(forecast.response.stall_price * profile.stall_seconds.value, max_price)
-        self._exposure_price *= min(1.0, _count_arrivals(forecast, self._coming_load))
-        self._exposure_price *= max(load.crowding, profile.crowding_at_arrival.value)
+        max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, load)
+        self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
+        self._exposure_price *= min(1.0, _count_arrivals(forecast, load)) * load.crowding
         if has_objective:
             self._exposure_price *= _OBJECTIVE_WEIGHT
-        self._streams: dict[Record, tuple[float, float, float, float]] = {}
+        self._streams: dict[Record, tuple[float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
 
     def price(self, option: Prediction) -> Terms:
@@ -113,7 +104,7 @@ class Pricing:
         decode = option.decode
         outlook = forecast.assess(decode)
         ttft = option.ttft
-        tpot, batch, mixing, adapter = self._streams.get(decode) or self.price_stream(decode, outlook)
+        tpot, batch, mixing = self._streams.get(decode) or self.price_stream(decode, outlook)
         stall, compute, copy, spreading = self._price_prefill(plan)
         missed = self._decode_hit and self._decode_hit - forecast.get_hit_ratio(decode)
         decode_copy = _DECODE_COPY_WEIGHT * self._cold_seconds * missed
@@ -126,11 +117,9 @@ class Pricing:
                 transfer += _WIRE_WEIGHT * outlook.room_wait
             if missed > 0 and self._is_batch_underused(decode, missed):
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
-            if outlook.queue > ttft:  # The response starts in the middle of prefills, which is no worse than waiting for them.
-                mixing += min(1.0, forecast.response.stall_price) * (outlook.queue - ttft)
         if plan.record.instance.name == forecast.demand.prefetched_at:
             ttft -= _PREFETCH_CREDIT * ttft
-        return Terms(ttft, tpot, batch, mixing, adapter, stall, compute, copy, spreading, transfer)
+        return Terms(ttft, tpot, batch, mixing, stall, compute, copy, spreading, transfer)
 
     def rank_plan(self, plan: PrefillPlan) -> float:
         """Return the part of an option's cost that does not depend on its decode instance."""
@@ -141,25 +130,21 @@ class Pricing:
         outlook = self._forecast.assess(record)
         return outlook.step + sum(self._streams.get(record) or self.price_stream(record, outlook))
 
-    def price_stream(self, record: Record, outlook: Outlook) -> tuple[float, float, float, float]:
-        """Return the terms ``tpot``, ``batch``, ``mixing`` and ``adapter``."""
+    def price_stream(self, record: Record, outlook: Outlook) -> tuple[float, float, float]:
+        """Return the terms ``tpot``, ``batch`` and ``mixing``."""
         forecast = self._forecast
         response = forecast.response
         backlog = record.backlog
         tpot = response.tpot_price * outlook.tpot
         others_price = backlog.responses.tpot_price + backlog.num_foreign * response.tpot_price
         overlap = min(1.0, response.num_tokens / outlook.mean_tokens)
-        batch = others_price * overlap * outlook.added_tpot + _FILL_WEIGHT * tpot * min(outlook.fill, 1.0) ** 4
+        batch = others_price * overlap * outlook.added_tpot
         mixing = 0.0
         if record.instance.role.prefills:
-            exposure = measure_exposure(outlook.busy_share, outlook.num_others, self._coming_load)
+            exposure = measure_exposure(outlook.busy_share, outlook.num_others, self._load)
             mixing = self._exposure_price * exposure
-        adapter = 0.0
-        if self._adapter_scarcity and not has_adapter(record, forecast.demand.model):
-            slot_share = (count_adapters(record) + 1) / record.batch.max_adapters
-            adapter = _ADAPTER_WEIGHT * self._adapter_scarcity * slot_share * response.num_tokens * outlook.tpot
         urgency = self._urgency
-        terms = self._streams[record] = tpot / urgency, batch / urgency, mixing / urgency, adapter
+        terms = self._streams[record] = tpot / urgency, batch / urgency, mixing / urgency
         return terms
 
     def weigh_hits(self, option: Prediction) -> tuple[float, float]:
@@ -229,13 +214,6 @@ def _count_arrivals(forecast: Forecast, load: PrefillLoad) -> float:
     profile = forecast.profile
     seconds = forecast.response.num_tokens * profile.fixed_step_seconds / profile.tokens_per_step.value
     return seconds * load.busy_share * load.num_instances / max(profile.prefill_seconds.value, profile.fixed_step_seconds)
-
-
-def _measure_adapter_scarcity(records: Sequence[Record]) -> float:
-    """Return the part of all adapter slots that the adapters in use would fill with one each, or 0 if any instance holds all."""
-    num_adapters = len(set().union(*(each.backlog.adapters for each in records)))
-    slots = [each.batch.max_adapters for each in records]
-    return min(1.0, num_adapters / sum(slots)) if num_adapters > min(slots) else 0.0
 
 
 def _divide_capped(miss_cost: float, request_cost: float) -> float:

@@ -67,9 +67,6 @@ class LeastCost(PlacementPolicy):
         if not self.decides(candidates, forecast.profile):
             return None
         shortlists = Shortlists(candidates.prefills or candidates.decodes, candidates.decodes, forecast, rng.random())
-        if shortlists.load.num_instances > 1:  # A move or a recall sees only its target.
-            forecast.profile.busy_share_at_arrival.add(shortlists.load.busy_share)
-            forecast.profile.crowding_at_arrival.add(shortlists.load.crowding)
         options = self._list_options(candidates, forecast, shortlists)
         if not options:
             return None

@@ -9,11 +9,10 @@ class Terms(NamedTuple):
     """The waiting that an option adds over all requests, in seconds of TTFT.
 
     Attributes:
-        ttft: The request's own time to its first token.
+        ttft: The request's own time to its first token, including any wait for room or for an adapter slot.
         tpot: Its own time per output token, at its price.
-        batch: The slower steps of the other responses on its decode instance, and the room that it takes from them.
+        batch: The slower steps of the other responses on its decode instance.
         mixing: The stalls that await it there, or else the prefills that it keeps away.
-        adapter: The adapter slot that it takes there.
         stall: The time for which its prefill stalls other responses.
         compute: The wait of later prompts behind its prefill.
         copy: The prefixes that are evicted by a second copy of its own.
@@ -25,7 +24,6 @@ class Terms(NamedTuple):
     tpot: float = 0.0
     batch: float = 0.0
     mixing: float = 0.0
-    adapter: float = 0.0
     stall: float = 0.0
     compute: float = 0.0
     copy: float = 0.0

@@ -165,3 +165,18 @@ def test_full_instance_is_an_option_only_for_a_long_cached_prefix(num_tokens, is
     demand = Demand("m", engine=VLLM, prompt_tokens=num_tokens, hit_ratios={"i0": 0.9})
     flight = engines.scheduler.place(demand, Failures(), engines.now, Random(0))
     assert any(each.plan.record is engines.records["i0"] for each in (flight.prediction, *flight.runners_up)) == is_offered
+
+
+@pytest.mark.parametrize("num_quiet_reports", range(40, 48))
+def test_equal_instances_stay_equal_when_the_curve_is_wrong_at_a_new_batch_size(num_quiet_reports):
+    """The curve is refitted after a number of reports, which may fall between those of two instances."""
+    engines = Engines(3)
+    for _ in range(num_quiet_reports):
+        for name in engines.records:
+            engines.decode(name, 1)
+        engines.report()
+    for name in engines.records:
+        engines.decode(name, 16, slowdown=2.5)  # As with experts, of which a batch activates more.
+    engines.report()
+    slowdowns = [each.backlog.get_step_slowdown(engines.now) for each in engines.records.values()]
+    assert max(slowdowns) < 1.1 * min(slowdowns)

@@ -16,18 +16,6 @@ def place(scheduler, now, prompt_tokens=4000, excluded=(), **fields):
     return scheduler.place(demand, Failures(excluded=set(excluded)), now, Random(0))
 
 
-def test_first_request_of_a_burst_expects_the_rest_until_bursts_are_forgotten():
-    def price_mixing(num_earlier, pause_seconds):
-        scheduler = create_pool([Role.BOTH] * 4)
-        for flight in [place(scheduler, 0.0) for _ in range(num_earlier)]:
-            flight.finish(0.0, 256)
-        return place(scheduler, pause_seconds).prediction.terms.mixing
-
-    assert price_mixing(0, 20.0) == 0
-    assert price_mixing(60, 20.0) > 0.05
-    assert price_mixing(60, 120.0) < 0.005
-
-
 def test_one_short_response_does_not_send_the_rest_of_a_burst_to_one_instance():
     scheduler = create_pool([Role.BOTH] * 4)
     records = scheduler.registry.records.values()
