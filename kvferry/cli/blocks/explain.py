@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from typing import Any
 
 from rich.console import Console
@@ -22,7 +23,7 @@ def run(config: ExplainConfig) -> int:
     request = pb.ExplainRequestRequest(request_id=config.request, instance=config.node)
     response = with_client(config, lambda client: client.call(request, pb.ExplainRequestResponse))
     if config.json:
-        print(json.dumps([_to_json(each) | {"misses": _list_misses(response)} for each in response.lookups], indent=2))
+        print(json.dumps(_list_entries(response), indent=2))
     else:
         console = new_console()
         if response.HasField("request"):
@@ -31,6 +32,23 @@ def run(config: ExplainConfig) -> int:
         for lookup in response.lookups:
             _show(console, lookup)
     return report_failures(config, response.failures)
+
+
+def _list_entries(response: pb.ExplainRequestResponse) -> list[dict[str, Any]]:
+    """Return one entry for each lookup. If no store made one, an entry without parts carries the router's record."""
+    lookups = list(response.lookups)
+    if not lookups and response.HasField("request"):
+        record = response.request
+        empty = pb.CacheLookup(
+            request_id=record.id,
+            instance=record.prefill or record.decode,
+            stage="router",
+            tenant=record.tenant,
+            age_seconds=max(0.0, time.time() - record.time),
+        )
+        lookups.append(empty)
+    from_router = {"misses": _list_misses(response), "placement": _describe_placement(response)}
+    return [_to_json(each) | from_router for each in lookups]
 
 
 def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
@@ -59,6 +77,19 @@ def _list_misses(response: pb.ExplainRequestResponse) -> list[dict[str, Any]] | 
     """Return the router's causes for the whole request, or None without its record."""
     misses = [{"cause": each.cause, "num_tokens": each.num_tokens, "detail": each.detail} for each in response.request.misses]
     return misses if response.HasField("request") else None
+
+
+def _describe_placement(response: pb.ExplainRequestResponse) -> dict[str, Any] | None:
+    """Return the instances that the router chose and its reason, or None if it has no record or placed nothing."""
+    record = response.request
+    if not record.decode:
+        return None
+    return {
+        "prefill": record.prefill or record.decode,
+        "decode": record.decode,
+        "handoff": bool(record.prefill),
+        "reason": record.routing.reason,
+    }
 
 
 def _show_misses(console: Console, response: pb.ExplainRequestResponse) -> None:

@@ -74,6 +74,11 @@ async def test_blocks_explain_command_finds_a_request_by_its_response_id(path, f
         arguments = ["explain", response.json()["id"], f"--router={router.cluster.url}", f"--admin-key={ADMIN_KEY}"]
         assert await asyncio.to_thread(blocks.run, arguments) == 0
         assert "tools_changed" in capsys.readouterr().out
+        assert await asyncio.to_thread(blocks.run, [*arguments, "--json"]) == 0
+        (entry,) = json.loads(capsys.readouterr().out)
+        assert (entry["stage"], entry["parts"]) == ("router", [])
+        assert "tools_changed" in [miss["cause"] for miss in entry["misses"]]
+        assert "was the only prefill candidate" in entry["placement"]["reason"]
 
 
 async def get_largest_miss(fleet):
@@ -140,7 +145,9 @@ async def test_cache_miss_of_a_responses_api_request_is_explained_from_the_kv_st
         assert (await fleet.admin("LocatePrefix", prefix={"request_id": request_id}))["key"]
         arguments = ["explain", request_id, "--json", f"--router={fleet.cluster.url}", f"--admin-key={stores.ADMIN_KEY}"]
         assert await asyncio.to_thread(blocks.run, arguments) == 0
-        assert [[miss["cause"] for miss in each["misses"]] for each in json.loads(capsys.readouterr().out)] == [["evicted"]]
+        (entry,) = json.loads(capsys.readouterr().out)
+        assert [miss["cause"] for miss in entry["misses"]] == ["evicted"]
+        assert [entry["placement"][key] for key in ("prefill", "decode", "handoff")] == ["p", "d", True]
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])
