@@ -147,7 +147,8 @@ class Router:
                 log.info("serving on %s://%s:%s", "https" if self._tls else "http", *listener.getsockname()[:2])
                 await self._stopping.wait()
             finally:
-                grace = asyncio.get_running_loop().call_later(self._stop_seconds, self._admission.abort_all)
+                log.info("stopping: requests_in_flight=%d grace_seconds=%g", len(self._admission.running), self._stop_seconds)
+                grace = asyncio.get_running_loop().call_later(self._stop_seconds, self._abort_requests, "--stop-seconds")
                 await site.drain(self._stop_seconds + _ABORT_SECONDS)
                 await runner.cleanup()
                 grace.cancel()
@@ -156,8 +157,13 @@ class Router:
     def stop(self) -> None:
         """Stop accepting connections. A second call also aborts the requests in flight."""
         if self._stopping.is_set():
-            self._admission.abort_all()
+            self._abort_requests("second signal")
         self._stopping.set()
+
+    def _abort_requests(self, cause: str) -> None:
+        if num_running := len(self._admission.running):
+            log.warning("aborting requests: requests_in_flight=%d cause=%s", num_running, cause)
+        self._admission.abort_all()
 
     async def close(self) -> None:
         """Finish releasing the KV blocks of ended requests, then close all connections."""

@@ -103,9 +103,11 @@ async def test_the_idle_timeout_ends_a_silent_request(backend, slow):
         await eventually(lambda: not backend.is_busy(), "the engines have aborted the request")
 
 
-@pytest.mark.parametrize("end", ["disconnect", "second signal"])
-async def test_an_aborted_request_frees_its_slot_and_its_instances(backend, end):
-    async with backend.start(max_requests=1, stop_seconds=60) as cluster:
+@pytest.mark.parametrize("end", ["disconnect", "second signal", "--stop-seconds"])
+async def test_an_aborted_request_frees_its_slot_and_its_instances(backend, end, caplog):
+    caplog.set_level("INFO", "kvferry.router.app")
+    stop_seconds = 0.01 if end == "--stop-seconds" else 60
+    async with backend.start(max_requests=1, stop_seconds=stop_seconds) as cluster:
         backend.delay(prefill=60)
         running = asyncio.create_task(cluster.complete())
         await eventually(backend.is_busy, "the request is running")
@@ -113,9 +115,12 @@ async def test_an_aborted_request_frees_its_slot_and_its_instances(backend, end)
         if end == "disconnect":
             running.cancel()
         else:
-            cluster.router.stop()
+            if end == "second signal":
+                cluster.router.stop()
             await cluster.stop()
             assert "the router is stopping" in (await running).text
+            assert f"stopping: requests_in_flight=1 grace_seconds={stop_seconds}" in caplog.messages
+            assert f"aborting requests: requests_in_flight=1 cause={end}" in caplog.messages
         await eventually(lambda: not backend.is_busy(), "the engines have aborted the request")
         assert [record.load for record in cluster.router.cluster.registry.records.values()] == [0, 0]
 
