@@ -51,7 +51,7 @@ _ACTIONS = {
     "explain": _Action(
         ExplainConfig,
         explain.run,
-        "Explain the cache hits and misses of a recent request.",
+        "Explain the placement, cache hits and misses of a recent request.",
         ("explain cmpl-5d0c7e", "explain chatcmpl-81b2f4 --json"),
     ),
     "pin": _Action(

@@ -1,4 +1,4 @@
-"""``kvferry blocks explain REQUEST``: shows a request's cache hits and the reason for each miss."""
+"""``kvferry blocks explain REQUEST``: shows a request's placement, its cache hits and the reason for each miss."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ from kvferry.cli.blocks.options import (
 )
 from kvferry.cli.blocks.session import get_optional, report_failures, with_client
 from kvferry.cli.blocks.tables import ago, new_console, new_table
+from kvferry.config.admin import split_link
 from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["run"]
+
+_KEY_HINT = "To see the placement and the router's causes of misses, set KVFERRY_ADMIN_KEY or --admin-key-file."
 
 
 def run(config: ExplainConfig) -> int:
@@ -27,11 +30,19 @@ def run(config: ExplainConfig) -> int:
     else:
         console = new_console()
         if response.HasField("request"):
-            console.print(response.request.routing.reason)
+            _show_placement(console, response.request)
             _show_misses(console, response)
         for lookup in response.lookups:
             _show(console, lookup)
+        if not response.HasField("request") and _lacks_key(config):
+            console.print(_KEY_HINT)
     return report_failures(config, response.failures)
+
+
+def _lacks_key(config: ExplainConfig) -> bool:
+    """Return whether a key would make the command call the router, which it never does with ``--daemon``."""
+    _, link_key = split_link(config.router)
+    return not (config.daemon or config.admin_key or config.admin_key_file or link_key)
 
 
 def _list_entries(response: pb.ExplainRequestResponse) -> list[dict[str, Any]]:
@@ -90,6 +101,15 @@ def _describe_placement(response: pb.ExplainRequestResponse) -> dict[str, Any] |
         "handoff": bool(record.prefill),
         "reason": record.routing.reason,
     }
+
+
+def _show_placement(console: Console, record: pb.RequestRecord) -> None:
+    if record.prefill:
+        console.print(f"Placed on {record.prefill} for prefill, with a hand-off to {record.decode} for decode.")
+    elif record.decode:
+        console.print(f"Placed on {record.decode}, without a hand-off.")
+    if record.routing.reason:
+        console.print(record.routing.reason)
 
 
 def _show_misses(console: Console, response: pb.ExplainRequestResponse) -> None:

@@ -76,7 +76,10 @@ class NamespacesConfig(NodesConfig):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class ExplainConfig(NodesConfig):
-    """Show which blocks of a recent request were cache hits, and why others missed. An admin key adds the router's causes."""
+    """Show where a recent request was placed and why, which of its blocks were cache hits, and why others missed.
+
+    The placement and the router's causes of misses need an admin key.
+    """
 
     request: str = option(dataclasses.MISSING, "Request ID from the response or the router's log.", parse_name, operand="REQUEST")
 

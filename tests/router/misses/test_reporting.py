@@ -148,6 +148,12 @@ async def test_cache_miss_of_a_responses_api_request_is_explained_from_the_kv_st
         (entry,) = json.loads(capsys.readouterr().out)
         assert [miss["cause"] for miss in entry["misses"]] == ["evicted"]
         assert [entry["placement"][key] for key in ("prefill", "decode", "handoff")] == ["p", "d", True]
+        command = ["explain", response.json()["id"], f"--router={fleet.cluster.url}"]
+        for key in ([], [f"--admin-key={stores.ADMIN_KEY}"]):
+            assert await asyncio.to_thread(blocks.run, [*command, *key]) == 0
+            output = capsys.readouterr().out
+            assert ("Placed on p for prefill, with a hand-off to d for decode." in output) == bool(key)
+            assert ("set KVFERRY_ADMIN_KEY" in output) != bool(key)
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])
