@@ -12,7 +12,9 @@ from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.node import RDMA_REQUIRED, NodeInfo, describe_core_error
 from kvferry.router.admin.events import EventLog
+from kvferry.router.backends.proxy.http.session import is_connection_refused
 from kvferry.router.fleet.instances import Instance, KvFormat
+from kvferry.router.fleet.loading import Loading
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.refusals import describe_refusal
 from kvferry.router.fleet.registry import Registry
@@ -107,6 +109,7 @@ class HealthTracker:
         *,
         clock: Clock,
         get_directory_error: Callable[[], KvferryError | None],
+        loading: Loading,
         registry: Registry,
         shared: SharedState,
     ) -> None:
@@ -114,6 +117,7 @@ class HealthTracker:
         self.drained: set[str] = set()
         self._clock = clock
         self._get_directory_error = get_directory_error
+        self._loading = loading
         self._registry = registry
         self._events = events
         self._is_directory_down = False
@@ -163,7 +167,8 @@ class HealthTracker:
         registry = self._registry
         now = self._clock.now()
         records = {each.instance.label: each for each in registry.records.values()}
-        yield from ((name, _assess(record)) for name, record in records.items())
+        for name, record in records.items():
+            yield name, _assess(record, self._loading, now)
         missing = self.instances.keys() - records.keys()
         nodes = {str(node.address.node): node for node in registry.nodes()} if missing else {}
         for name in sorted(missing):
@@ -182,12 +187,14 @@ class HealthTracker:
                 yield name, replace(last, state="gone", cause=_GONE_CAUSE, gone_at=now)
 
 
-def _assess(record: Record) -> Health:
+def _assess(record: Record, loading: Loading, now: float) -> Health:
     if record.is_paused:
         return Health(record, "paused")
     if record.is_ready:
         return Health(record, "ready")
     error = next((status.error for side in record.pairs for status in side.values() if status.error), None)
+    if error and is_connection_refused(error) and loading.is_loading(record, now):
+        return Health(record, "not_ready", f"it is not listening at {redact(record.instance.name)} yet")
     partner = "decode" if record.instance.role.prefills else "prefill"
     awaited = "its first health check" if record.instance.standalone else f"a test hand-off with a {partner} instance"
     return Health(record, "not_ready", redact(str(error)) if error else f"it is waiting for {awaited}")

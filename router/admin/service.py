@@ -181,6 +181,7 @@ class AdminService:
             self.events,
             clock=cluster.clock,
             get_directory_error=cluster.get_directory_error,
+            loading=cluster.loading,
             registry=cluster.registry,
             shared=cluster.shared,
         )

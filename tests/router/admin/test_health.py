@@ -6,6 +6,7 @@ from kvferry.bench.router.engine import build_announcement
 from kvferry.clock import ManualClock
 from kvferry.router.admin.health import HealthTracker
 from kvferry.router.fleet.instances import Instance
+from kvferry.router.fleet.loading import Loading
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
@@ -15,7 +16,14 @@ def test_departed_instance_is_shown_as_gone_until_another_sidecar_announces_its_
     registry = Registry()
     events = SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
     clock = ManualClock()
-    tracker = HealthTracker(events, registry=registry, clock=clock, get_directory_error=lambda: None, shared=SharedState(clock))
+    tracker = HealthTracker(
+        events,
+        registry=registry,
+        clock=clock,
+        get_directory_error=lambda: None,
+        loading=Loading(registry),
+        shared=SharedState(clock),
+    )
 
     def announce(*names):
         nodes = [build_announcement(name, Role.DECODE, "http://host", "host:1") for name in names]

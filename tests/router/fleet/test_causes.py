@@ -21,6 +21,11 @@ async def read_mismatch(fleet):
     return (await fleet.http.get("/ready")).json()["why"]
 
 
+async def read_state(fleet, name):
+    body = (await fleet.http.post("/admin/api/ListInstances", json={})).json()
+    return next((each["state"], each["cause"]) for each in body["instances"] if each["name"] == name)
+
+
 async def list_warnings(fleet):
     body = (await fleet.http.post("/admin/api/GetCluster", json={})).json()
     return [each["message"] for each in body["warnings"] if not each["isSecurity"]]
@@ -87,17 +92,21 @@ async def test_loading_engine_causes_warnings_only_once_it_is_overdue(fleet, cap
     monkeypatch.setattr("kvferry.router.cluster._MIN_LOGGED_GAP_SECONDS", 0)
     caplog.set_level(logging.INFO)
     await fleet.add("p")
-    await announce_engine(fleet, "d", f"http://127.0.0.1:{free_port()}")
+    url = f"http://127.0.0.1:{free_port()}"
+    await announce_engine(fleet, "d", url)
     await fleet.until(lambda body: any(each["error"] for each in body["instances"]))
     await eventually(lambda: "no ready decode instance" in caplog.text, "the gap is noticed")
     assert [each.message for each in caplog.records if each.levelno > logging.INFO and "did not run" not in each.message] == []
     assert await list_warnings(fleet) == []
+    assert await read_state(fleet, "d") == ("not_ready", f"it is not listening at {url} yet")
 
     loading = fleet.cluster.router.cluster.loading
     update = loading.update
     monkeypatch.setattr(loading, "update", lambda now: update(now + 1800))
     await eventually(lambda: "has never responded" in caplog.text, "the instance is overdue")
     assert not loading.names
+    loading.note_ready(fleet.cluster.router.cluster.registry.records[url].instance)
+    assert (await read_state(fleet, "d"))[1].startswith("the instance failed")
 
 
 async def test_engine_that_was_ready_does_not_count_as_loading(fleet):

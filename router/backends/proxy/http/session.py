@@ -35,6 +35,7 @@ _KEEPALIVE_SECONDS = 4.5
 # If a reused connection closes this soon without a response, the request raced with a keep-alive close and is retried.
 _CROSSING_SECONDS = 0.5
 _CANNOT_CONNECT = "cannot connect"
+_REFUSED = "connection refused"
 _DNS_SECONDS = 10.0
 _NEXT_ADDRESS_SECONDS = 0.5
 _handshake_headers: ContextVar[Mapping[str, str]] = ContextVar("handshake_headers")
@@ -50,6 +51,11 @@ def create_tls_context() -> ssl.SSLContext:
 def is_unsent(error: KvferryError) -> bool:
     """Return whether a request has failed before any of it could reach the server."""
     return error.why.startswith(_CANNOT_CONNECT)
+
+
+def is_connection_refused(error: KvferryError) -> bool:
+    """Return whether a request has failed because no process listens on the server's port."""
+    return error.why == f"{_CANNOT_CONNECT}: {_REFUSED}"
 
 
 class WebSocket(NamedTuple):
@@ -271,7 +277,7 @@ def _explain(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{error.verify_message}; SSL_CERT_FILE names the certificates that the router trusts"
     if isinstance(error, ConnectionRefusedError):  # asyncio's message does not say so.
-        return "connection refused"
+        return _REFUSED
     return str(error) or (f"no response in {_CONNECT_SECONDS:g} s" if isinstance(error, TimeoutError) else repr(error))
 
 
