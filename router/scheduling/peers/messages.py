@@ -26,6 +26,7 @@ class Dispatch(Struct, omit_defaults=True):
     adapter: str = ""
     num_media: int = 0
     stored_bytes_per_token: float = 0.0
+    sibling_prefill: str = ""
 
 
 class Report(Struct, array_like=True):

@@ -100,6 +100,7 @@ def _read_demand(dispatch: Dispatch) -> Demand:
         is_adapter=bool(dispatch.adapter),
         num_media=dispatch.num_media,
         stored_bytes_per_token=dispatch.stored_bytes_per_token,
+        sibling_prefill=dispatch.sibling_prefill,
     )
 
 

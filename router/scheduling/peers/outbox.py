@@ -98,6 +98,7 @@ def _describe(number: int, flight: Flight) -> Dispatch:
         demand.model if demand.is_adapter else "",
         demand.num_media,
         demand.stored_bytes_per_token,
+        demand.sibling_prefill,
     )
 
 
