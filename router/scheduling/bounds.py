@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Forecast, PrefillPlan
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO
+from kvferry.types import Role
 
 # No request waits for room because of a cached prefix that takes less than this to compute, unless the wait is shorter still.
 _MIN_PREFIX_SECONDS = 0.5
@@ -41,6 +43,21 @@ def _is_worth_waiting(record: Record, other_hit: float, forecast: Forecast) -> b
 
 def _predict_start(record: Record, forecast: Forecast) -> float:
     return forecast.assess(record).queue + record.batch.predict_delay(forecast.now)
+
+
+def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> list[Record]:
+    """Return the pooled instances that have a longer queue than one of the role prefill, and cache no more of the prompt.
+
+    Under overload, the shortest queue admits a request. Saving its hand-off would take the others beyond ``--max-backlog``.
+    """
+    fixed = [each for each in records if each.instance.role is Role.PREFILL]
+    if not (fixed and forecast.demand.num_waiting):
+        return []
+    shortest = min(fixed, key=attrgetter("backlog.busy_until"))
+    free_at = max(forecast.now, shortest.backlog.busy_until)
+    max_hit = forecast.get_hit_ratio(shortest) + MIN_HIT_RATIO
+    longer = [each for each in records if each.instance.role is Role.BOTH and each.backlog.busy_until > free_at]
+    return [each for each in longer if forecast.get_hit_ratio(each) < max_hit]
 
 
 def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float) -> bool:

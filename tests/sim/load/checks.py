@@ -122,7 +122,9 @@ def _measure_turn(world, model):
     """Return how long the request that is next in line may wait for those that instances already have."""
     num_routers = len(world.routers)
     prefill_seconds = max(each.num_prompt_tokens for each in model.clients) / model.prefill_rate
-    seconds = num_routers * (_BACKLOG_SECONDS + 2 * prefill_seconds)
+    # Each router sends its backlog before it hears from the others, and they refill theirs while this router's drains.
+    num_backlogs = 2 * num_routers - 1
+    seconds = num_backlogs * (_BACKLOG_SECONDS + 2 * prefill_seconds)
     if sum(each.num_samples for each in model.clients) > model.max_batch:
         if not world.plan.announces_batches:  # A router learns the limit only after a first burst has queued at the instance.
             return math.inf

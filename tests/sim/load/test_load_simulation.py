@@ -65,7 +65,7 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
 
 @pytest.mark.parametrize(
     "seed",
-    [500555, 500557, 601034, 600680, 740254461, 59667419, 860580, 872580],
+    [500555, 500557, 601034, 600680, 740254461, 59667419, 860580, 872580, 910059],
     ids=[
         "cached samples",
         "queue behind a prefill",
@@ -74,6 +74,7 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
         "early decode request",
         "one short timing",
         "short responses among prefills",
+        "another router's cached samples",
         "queue that a flood refills",
     ],
 )
@@ -87,3 +88,7 @@ def test_later_flood_does_not_take_the_headroom_of_an_earlier_one():
 
 def test_request_with_many_samples_does_not_enlarge_the_headroom():
     assert "VIOLATION" not in simulate("--seed=895201")
+
+
+def test_pooled_instance_beside_a_prefill_instance_keeps_to_the_backlog():
+    assert "VIOLATION" not in simulate("--seed=910601")
