@@ -111,7 +111,8 @@ class Pricing:
         copy += decode_copy
         transfer = _WIRE_WEIGHT * plan.fetch
         if plan.record is not decode:
-            wire_cost = _WIRE_WEIGHT * (option.wire or forecast.guess_wire_seconds(plan.record, decode, plan.seconds))
+            # A guess is cautious already. With the weight, it could keep a link from ever being measured.
+            wire_cost = _WIRE_WEIGHT * option.wire or forecast.guess_wire_seconds(plan.record, decode, plan.seconds)
             transfer += outlook.step + wire_cost
             if plan.record.instance.role.decodes:  # The sender's own responses lack that KV until the receiver has room.
                 transfer += _WIRE_WEIGHT * outlook.room_wait
@@ -169,8 +170,10 @@ class Pricing:
         stall = 0.0
         if record.instance.role.decodes:
             stall_price = backlog.responses.stall_price + backlog.num_foreign * forecast.response.stall_price
-            num_batches = record.num_ranks * max(1.0, forecast.assess(record).fill)
-            stall = STALL_WEIGHT * seconds * stall_price / num_batches / self._urgency
+            outlook = forecast.assess(record)
+            # Data-parallel ranks step together, so a prefill stalls them all. Those that prefill meanwhile share the blame.
+            num_prefilling = 1 + (record.num_ranks - 1) * outlook.busy_share
+            stall = STALL_WEIGHT * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
         compute_weight = 1 + weigh_later_prompts(record, backlog.get_utilization(forecast.now))
         copy = 0.0
         spreading = 0.0

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from kvferry.router.estimates.engines import step_features
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.moves import Round
@@ -76,3 +77,27 @@ def test_moves_pass_over_preempted_streams_and_reach_an_instance_that_has_just_s
     moves = Round(scheduler, source, lambda _: True, 101.0)
     targets = [moves.choose_target(each.demand, 150, 50, 1000, moves.targets, 101.0) for each in streams[:4]]
     assert targets == [None, None, None, prefill.decode]
+
+
+def test_prefill_on_one_data_parallel_rank_stalls_the_responses_of_all():
+    def price_stall(num_ranks):
+        scheduler = create_pool([Role.BOTH])
+        scheduler.registry.records["i0"].num_ranks = num_ranks
+        for _ in range(16):
+            place(scheduler, 0.0, prompt_tokens=100).first_token(0.1)
+        return place(scheduler, 200.0, prompt_tokens=50_000).prediction.terms.stall
+
+    assert price_stall(8) == pytest.approx(price_stall(1), rel=0.01)
+    assert price_stall(8) > 0
+
+
+def test_long_conversation_leaves_a_slow_instance_before_any_handoff_was_measured():
+    scheduler = create_pool([Role.BOTH] * 2)
+    slow = scheduler.registry.records["i0"]
+    fit = scheduler.get_profile(slow.instance).step
+    features = step_features(1, 100_000)
+    for _ in range(100):
+        fit.add(features, 0.02)
+    slow.backlog.learn_steps(fit, [(features, 0.12, 100)], 0.0)
+    flight = place(scheduler, 0.0, 100_000, hit_ratios={"i0": 0.98}, min_output_tokens=2000)
+    assert flight.pair.key == ("i0", "i1")
