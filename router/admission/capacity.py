@@ -74,6 +74,8 @@ class Capacity:
             if self.limits.has_headroom and exceeds_slow_start(record, profile, now):
                 return False
             max_seconds = self.limits.backlog_seconds
+            if self.limits.has_headroom and not profile.prefill.num_samples:
+                max_seconds /= 2  # The first guess may be too low, and a slow start sees no prefill that does not stream.
             return has_prefill_room(record, profile, max_seconds, self.num_routers, now, leaves_headroom=headroom.prefill)
 
         if any(map(has_room, self._list_unprotected(demand))):

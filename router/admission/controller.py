@@ -278,6 +278,7 @@ class Controller:
         self._lanes.start(entry, now, has_overtaken=has_overtaken)
         shares = self._lanes.shares[entry]
         entry.num_waiting = shares.num_waiting * self.num_routers
+        entry.max_backlog = self.limits.backlog_seconds
         entry.has_right_of_way = self.limits.has_headroom and shares.has_right_of_way(entry.tenant, now)
         if shares.num_tenants > 1 and (prediction := self._capacity.predict(entry.demand, now)):
             num_prefills = self._capacity.count_prefills(entry.demand)

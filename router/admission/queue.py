@@ -33,6 +33,7 @@ class Entry:
         patience: For how many seconds it waits while its instances do no work.
         has_right_of_way: When it was admitted, its tenant was within its share and another one had waiting requests.
         num_waiting: The requests that it has left behind in the queues of all routers.
+        max_backlog: The limit on an instance's queue by which it was admitted, in seconds.
     """
 
     demand: Demand
@@ -46,13 +47,14 @@ class Entry:
     patience: float = math.inf
     has_right_of_way: bool = False
     num_waiting: int = 0
+    max_backlog: float = math.inf
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""
         demand = demand.refresh_hits()
         if not (self.has_right_of_way or self.num_waiting):
             return demand
-        return replace(demand, has_right_of_way=self.has_right_of_way, num_waiting=self.num_waiting)
+        return replace(demand, has_right_of_way=self.has_right_of_way, num_waiting=self.num_waiting, max_backlog=self.max_backlog)
 
 
 @dataclass(slots=True)

@@ -203,7 +203,8 @@ class Backlog:
     receiving_until: float = -math.inf
     max_cached_tokens: float = math.inf
     freed_at: float = -math.inf
-    _typical_seconds: float = 0.0  # What ``_queued_seconds`` would be without the slowdown of each prefill's prediction.
+    _typical_seconds: float = 0.0  # What ``_queued_seconds`` would be without the queue scale of each prefill's prediction.
+    _correction: float = 1.0  # By how much the shared curve has grown while it had a queue.
 
     def times_steps(self, now: float) -> bool:
         """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
@@ -244,11 +245,24 @@ class Backlog:
         return self._step_slowdown.get(now)
 
     def learn_prefills(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
-        earlier = self.get_slowdown(now)
+        """Train the estimates, and correct the predictions of the prefills that are queued."""
+        earlier = self.get_queue_scale(now)
+        before = sum(count * fit.predict(*features) for features, _, count in timings)
         self._prefill_slowdown.learn(fit, timings, now)
-        seconds_left = self.busy_until - max(now, self._foreign_until)
-        if seconds_left > 0:
-            self.busy_until += seconds_left * (self.get_slowdown(now) / earlier - 1)
+        after = sum(count * fit.predict(*features) for features, _, count in timings)
+        if self.busy_until <= now and not self.num_prefills:
+            return
+        if before > 0 and after > 0:
+            self._correction *= after / before
+        growth = self.get_queue_scale(now) / earlier - 1
+        self.busy_until += growth * max(0.0, self.busy_until - now)
+        self._foreign_until += growth * self.get_foreign_seconds(now)
+        if not self.num_prefills:
+            self._correction = 1.0
+
+    def get_queue_scale(self, now: float) -> float:
+        """Return a factor that grows as much as the predictions of queued prefills do."""
+        return self._correction * self.get_slowdown(now)
 
     def learn_steps(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
         self._step_slowdown.learn(fit, timings, now)
@@ -269,7 +283,7 @@ class Backlog:
             self._typical_seconds = 0.0
         self.num_prefills += 1
         self._queued_seconds += seconds
-        self._typical_seconds += seconds / self.get_slowdown(now)
+        self._typical_seconds += seconds / self.get_queue_scale(now)
         self.total_prefill_seconds += seconds
         self.activity.add_prefill(seconds, max(0.0, self.busy_until - now), now)
         self.busy_until = max(self.busy_until, now) + seconds
@@ -278,13 +292,15 @@ class Backlog:
         self._recent_window = window
 
     def remove_prefill(self, seconds: float, now: float, *, is_complete: bool, slowdown: float = 1.0) -> None:
-        """Remove a prefill that was predicted to take ``seconds`` at a ``slowdown``. If it completed, the next starts now."""
+        """Remove a prefill that was predicted at the queue scale ``slowdown``. If it completed, the next starts now."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
         self._typical_seconds -= seconds / slowdown
         if not is_complete:
             self._recent_seconds = max(0.0, self._recent_seconds - seconds)
-        restarted = max(now, self._foreign_until) + self._typical_seconds * self.get_slowdown(now)
+        restarted = max(now, self._foreign_until) + self._typical_seconds * self.get_queue_scale(now)
+        if not self.num_prefills:
+            self._correction = 1.0
         self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
         self._update_activity(now)
 
@@ -302,7 +318,7 @@ class Backlog:
         """Let a prefill whose end will not be reported leave the queue at its predicted time."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
-        self._typical_seconds -= seconds / self.get_slowdown(now)
+        self._typical_seconds -= seconds / self.get_queue_scale(now)
         self._foreign_until = max(now, self._foreign_until) + seconds
         self._update_activity(now)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Forecast, PrefillPlan
@@ -46,18 +45,17 @@ def _predict_start(record: Record, forecast: Forecast) -> float:
 
 
 def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> list[Record]:
-    """Return the pooled instances that have a longer queue than one of the role prefill, and cache no more of the prompt.
+    """Return the instances beyond ``--max-backlog``, if one of the role prefill is within it and caches about as much.
 
-    Under overload, the shortest queue admits a request. Saving its hand-off would take the others beyond ``--max-backlog``.
+    Under overload, that one's room admits each request. A cheaper transfer would let the other queues grow without bound.
     """
-    fixed = [each for each in records if each.instance.role is Role.PREFILL]
-    if not (fixed and forecast.demand.num_waiting):
+    demand = forecast.demand
+    if not demand.num_waiting or demand.has_right_of_way:
         return []
-    shortest = min(fixed, key=attrgetter("backlog.busy_until"))
-    free_at = max(forecast.now, shortest.backlog.busy_until)
-    max_hit = forecast.get_hit_ratio(shortest) + MIN_HIT_RATIO
-    longer = [each for each in records if each.instance.role is Role.BOTH and each.backlog.busy_until > free_at]
-    return [each for each in longer if forecast.get_hit_ratio(each) < max_hit]
+    latest = forecast.now + demand.max_backlog
+    beyond = [each for each in records if each.backlog.busy_until > latest]
+    hits = [forecast.get_hit_ratio(each) for each in records if each.instance.role is Role.PREFILL and each not in beyond]
+    return [each for each in beyond if hits and forecast.get_hit_ratio(each) < max(hits) + MIN_HIT_RATIO]
 
 
 def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float) -> bool:

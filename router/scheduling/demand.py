@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -45,6 +46,7 @@ class Demand:
         too_short: The instances whose context is probably too short for it. They are the last resort.
         find_evictions: Returns the hit ratio that is left in each engine which has evicted some of it since the lookup.
         stored_bytes_per_token: The size of its KV in the stores, or 0 if that is unknown.
+        max_backlog: The seconds of prefill that an instance should have queued at most, while requests wait in routers.
     """
 
     model: str
@@ -75,6 +77,7 @@ class Demand:
     too_short: frozenset[str] = frozenset()
     find_evictions: Callable[[], Mapping[str, float]] = field(default=dict, compare=False)
     stored_bytes_per_token: float = 0.0
+    max_backlog: float = math.inf
 
     def refresh_hits(self) -> Demand:
         """Return the demand with its present hits. Under overload, many are evicted while their requests wait."""

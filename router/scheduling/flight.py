@@ -87,7 +87,7 @@ class Flight:
         self._training = Training(forecast, prediction)
         self._response = forecast.response
         self.queued_seconds = _predict_queued_seconds(forecast, prediction.plan)
-        self._slowdown = self.prefill.backlog.get_slowdown(forecast.now)
+        self._slowdown = self.prefill.backlog.get_queue_scale(forecast.now)
         self._is_queued = True
         self._detached_until = -math.inf  # The predicted end of a prefill whose real end is not seen.
         self._distant_fraction = self._predict_distant_fraction()

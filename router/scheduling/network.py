@@ -122,6 +122,7 @@ class Network:
         self._nvlinks.typical.value *= _INITIAL_NVLINK_SPEEDUP
         self._nvlink_share = Ratio(0.0)
         self._mean_bytes = Ratio(0.0)
+        self._min_seconds = math.inf
 
     def get_health(self, sender: Instance, receiver: Instance, *, is_fetch: bool = False) -> float:
         """Return the fraction of its usual bandwidth that a path has left. A fetch is between stores, so it never uses NVLink."""
@@ -190,13 +191,16 @@ class Network:
         transfer.start = end - seconds
         transfer.end = end
         self._mean_bytes.add(num_bytes)
+        self._min_seconds = min(self._min_seconds, seconds)
         if transfer.start < end and num_bytes > _MIN_RELATIVE_SIZE * self._mean_bytes.value:
             rate = num_bytes / seconds / transfer.health
             samples = {link: rate * link.measure_concurrency(transfer.start, end, has_queued) for link in transfer.links}
             saturated = [link for link, sample in samples.items() if sample >= _EXPLAINED * link.get_capacity(end)]
+            # One of the shortest transfers so far may have measured only latency, so it cannot single out a link as slow.
+            is_short = seconds < 2 * self._min_seconds
             for link in saturated or transfer.links:
-                link.own.add(samples[link], end)
                 link.typical.add(samples[link], end)
+                link.own.add(max(samples[link], link.typical.value) if is_short else samples[link], end)
         for link in transfer.links:
             link.finished.append(transfer)
         nvlink = self._nvlinks.typical

@@ -28,6 +28,7 @@ TRANSFER_SECONDS = 0.005
 _LAYOUT = Layout(1, 2, 1, 8, DType.FLOAT16, BLOCK_TOKENS)
 # An event carries many tokens, because each costs CPU time.
 _EVENT_SECONDS = 10.0
+_CHUNK_TOKENS = 2048
 
 
 @dataclass(eq=False)
@@ -237,7 +238,11 @@ class Instance:
     def _meter_prefill(self, job):
         num_tokens = job.client.num_prompt_tokens - job.num_cached
         num_pairs = num_tokens * (job.num_cached + num_tokens / 2)
-        self._meter.add(StepTotals(1, self.world.now() - job.started_at, num_prompt_tokens=num_tokens, num_pairs=num_pairs))
+        # Real engines put queued prompts into one step. Timing each alone would pass their cost off as a step's fixed time.
+        num_steps = min(1.0, num_tokens / _CHUNK_TOKENS) if self.waiting else 1
+        self._meter.add(
+            StepTotals(num_steps, self.world.now() - job.started_at, num_prompt_tokens=num_tokens, num_pairs=num_pairs)
+        )
 
     def _set_timer(self, job, seconds, callback, *arguments):
         if job.timer:
