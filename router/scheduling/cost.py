@@ -13,7 +13,6 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
 from kvferry.router.scheduling.recalls import MIN_RECALL_SECONDS
 from kvferry.router.scheduling.terms import Terms
-from kvferry.types import Role
 
 # A response that has run for a while is less likely to be a short one, so a stall costs it this part of what it did at first.
 STALL_WEIGHT = 0.33
@@ -41,6 +40,7 @@ class PrefillLoad(NamedTuple):
     busy_share: float = 0.0
     num_instances: int = 1
     num_idle: int = 0
+    is_pooled: bool = False  # Some of them have the role both.
 
     @property
     def crowding(self) -> float:
@@ -56,9 +56,9 @@ def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) ->
     return busy_share + load.busy_share * (load.num_instances - 1) / (1 + num_others)
 
 
-def weigh_later_prompts(record: Record, busy_share: float) -> float:
-    """Return the extra wait of later prompts for each second of a prefill. A pool's instances gain by staying busy."""
-    return 0.0 if record.instance.role is Role.BOTH else _BUSY_WEIGHT * busy_share
+def weigh_later_prompts(busy_share: float, load: PrefillLoad) -> float:
+    """Return the extra wait of later prompts for each second of a prefill. In a pool, it pays to keep a few instances busy."""
+    return 0.0 if load.is_pooled else _BUSY_WEIGHT * busy_share
 
 
 class Pricing:
@@ -174,7 +174,7 @@ class Pricing:
             # Data-parallel ranks step together, so a prefill stalls them all. Those that prefill meanwhile share the blame.
             num_prefilling = 1 + (record.num_ranks - 1) * outlook.busy_share
             stall = STALL_WEIGHT * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
-        compute_weight = 1 + weigh_later_prompts(record, backlog.get_utilization(forecast.now))
+        compute_weight = 1 + weigh_later_prompts(backlog.get_utilization(forecast.now), self._load)
         copy = 0.0
         spreading = 0.0
         own_hit = max(forecast.get_hit_ratio(record), forecast.demand.stored_ratios.get(record.instance.name, 0.0))

@@ -9,6 +9,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.cost import STALL_WEIGHT, PrefillLoad, measure_exposure, weigh_later_prompts
 from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.occupancy import count_adapters, has_adapter
+from kvferry.types import Role
 
 _MAX_SAMPLE_SIZE = 32
 _NUM_IDLE = 3
@@ -26,7 +27,8 @@ class Shortlists:
         self._seconds = forecast.predict_cold_seconds() * (1 - max(forecast.demand.hit_ratios.values(), default=0.0))
         self._busy = {each: each.backlog.get_utilization(forecast.now) for each in _sample(prefills, offset)}
         num_idle = sum(not (each.load or each.backlog.num_foreign) for each in self._busy)
-        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle)
+        is_pooled = any(each.instance.role is Role.BOTH for each in self._busy)
+        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle, is_pooled)
         health = forecast.network.health
         by_queue = sorted(self._busy, key=self._weigh_queue)
         by_batch = sorted(_sample(decodes, offset), key=self._weigh_batch)
@@ -79,7 +81,7 @@ class Shortlists:
 
     def _weigh_queue(self, record: Record) -> float:
         backlog = record.backlog
-        weight = weigh_later_prompts(record, self._busy.get(record, 0.0)) + STALL_WEIGHT * backlog.responses.stall_price
+        weight = weigh_later_prompts(self._busy.get(record, 0.0), self.load) + STALL_WEIGHT * backlog.responses.stall_price
         queue = backlog.busy_until - self._forecast.now
         return weight * self._seconds + (queue if queue > 0 else 1e-3 * record.load)
 
