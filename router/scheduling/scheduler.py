@@ -170,7 +170,8 @@ class Scheduler:
         if (record := self.registry.records.get(name)) is None:
             return
         backlog = record.backlog
-        if report.max_size == math.inf and record.instance.role.decodes and backlog.busy_until > now:
+        only_prefills = backlog.num_prefills > 0 and backlog.num_decodes + backlog.num_foreign == backlog.num_awaiting_prefill
+        if report.max_size == math.inf and record.instance.role.decodes and (backlog.busy_until > now or only_prefills):
             report = report._replace(is_full=False)  # A queue behind a prefill says nothing about the size of the batch.
         record.batch.update(report, now)
         record.batch.foreign_adapters = set(report.adapters) - backlog.adapters.keys() if backlog.num_foreign else set()

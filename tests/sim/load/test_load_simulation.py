@@ -65,7 +65,7 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
 
 @pytest.mark.parametrize(
     "seed",
-    [500555, 500557, 601034, 600680, 740254461, 59667419, 860580, 872580, 910059, 921176, 921719],
+    [500555, 500557, 601034, 600680, 740254461, 59667419, 860580, 872580, 910059, 921176, 921719, 930045],
     ids=[
         "cached samples",
         "queue behind a prefill",
@@ -78,6 +78,7 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
         "another router's cached samples",
         "latency of short transfers",
         "prompts queued before a correction",
+        "queue behind an overdue prefill",
     ],
 )
 def test_estimates_are_not_misled_by(seed):
