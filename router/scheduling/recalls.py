@@ -175,7 +175,9 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     if flight.demand.model in flight.host.batch.waiting_adapters:
         # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.
         room_wait = max(waited, room_wait + max(0.0, ahead))
-    overdue = max(waited - flight.prediction.plan.queue, min(waited, -ahead))
+    overdue = waited - flight.prediction.plan.queue
+    if ahead < 0:  # The prompts ahead should have ended, so their prediction says nothing more.
+        overdue = max(overdue, min(waited, -ahead), waited / 2)
     return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
 
 

@@ -31,7 +31,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
 
 @pytest.mark.parametrize(
     "seed",
-    [300261, 300021, 300072, 300124, 500048, 600070, 610134, 600012, 730063],
+    [300261, 300021, 300072, 300124, 500048, 600070, 610134, 600012, 730063, 800349],
     ids=[
         "unknown_batch_size",
         "moves_on_a_slow_network",
@@ -42,6 +42,7 @@ def test_pool_keeps_up_with_the_balancer_on_drawn_work(seed):
         "handoff_to_a_cold_instance",
         "evicted_screenshots",
         "adapter_slot_stays_taken",
+        "prompts_ahead_are_overdue",
     ],
 )
 def test_no_instance_idles_beside_a_queue_that_was_not_foreseen(seed):
