@@ -45,9 +45,9 @@ def _predict_start(record: Record, forecast: Forecast) -> float:
 
 
 def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> list[Record]:
-    """Return the instances beyond ``--max-backlog``, if one of the role prefill has a shorter queue and about as long a hit.
+    """Return the pooled instances beyond ``--max-backlog``, if a prefill instance has a shorter queue and about as long a hit.
 
-    Under overload, that one's room admits each request. A cheaper transfer would let the other queues grow without bound.
+    Under overload, that one's room admits each request. Saving the hand-off would let the pooled queues grow without bound.
     """
     demand = forecast.demand
     if not demand.num_waiting or demand.has_right_of_way:
@@ -58,7 +58,7 @@ def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> lis
     soonest = min(each.backlog.busy_until for each in fixed)
     latest = max(soonest, forecast.now + demand.max_backlog)
     max_hit = max(forecast.get_hit_ratio(each) for each in fixed if each.backlog.busy_until <= latest)
-    beyond = [each for each in records if each.backlog.busy_until > latest]
+    beyond = [each for each in records if each.instance.role is Role.BOTH and each.backlog.busy_until > latest]
     return [each for each in beyond if forecast.get_hit_ratio(each) < max_hit + MIN_HIT_RATIO]
 
 

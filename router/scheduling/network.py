@@ -196,8 +196,8 @@ class Network:
             rate = num_bytes / seconds / transfer.health
             samples = {link: rate * link.measure_concurrency(transfer.start, end, has_queued) for link in transfer.links}
             saturated = [link for link, sample in samples.items() if sample >= _EXPLAINED * link.get_capacity(end)]
-            # One of the shortest transfers so far may have measured only latency, so it cannot single out a link as slow.
-            is_short = seconds < 2 * self._min_seconds
+            # A small transfer that is among the shortest may have measured only latency. It cannot single out a link as slow.
+            is_short = seconds < 2 * self._min_seconds and 2 * num_bytes < self._mean_bytes.value
             for link in saturated or transfer.links:
                 link.typical.add(samples[link], end)
                 link.own.add(max(samples[link], link.typical.value) if is_short else samples[link], end)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from random import Random
+from statistics import fmean
 
 import pytest
 
@@ -85,11 +86,12 @@ def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, 
 def test_default_placement_is_no_worse_than_prefix(scenario):
     [window] = load_windows(CONFIG, 1, 300)
     spec, requests = apply_scenario(scenario, build_cluster(CONFIG, 4, 4, CONFIG.store_bytes), window)
+    num_runs = 3 if scenario is Scenario.OVERLOAD else 1
     ttfts = {}
     for policy in ("auto-remote", "prefix"):
-        outcomes = Simulation(spec, build_routing(CONFIG, policy, 0)).run(requests)
-        ttfts[policy] = summarize(outcomes, build_objectives(CONFIG)).ttft_mean
-    max_ratio = 1.1 if scenario is Scenario.OVERLOAD else 1.0  # There they are level, and ties move a run by up to 8%.
+        runs = [Simulation(spec, build_routing(CONFIG, policy, seed)).run(requests) for seed in range(num_runs)]
+        ttfts[policy] = fmean(summarize(outcomes, build_objectives(CONFIG)).ttft_mean for outcomes in runs)
+    max_ratio = 1.1 if scenario is Scenario.OVERLOAD else 1.0  # There they are level, and ties move a run by up to 12%.
     assert ttfts["auto-remote"] <= max_ratio * ttfts["prefix"]
 
 
