@@ -28,6 +28,7 @@ class Reporter:
             max_adapters=engine.spec.max_adapters,
             adapters=queued_adapters.union(engine.adapters),
             waiting_adapters=queued_adapters.difference(engine.adapters),
+            waiting_attempts={str(each.request.number) for each in queued if not each.num_generated},
         )
 
     def _add_steps(self, num_steps: int, seconds: float, batch: int, context: float, num_prompt: int, num_pairs: float) -> None:

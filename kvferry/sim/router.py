@@ -233,6 +233,7 @@ class _Router:
             self._record_route(request, flight)
             if self._routing.has_recalls and (process := self._env.active_process):
                 flight.recall = partial(self._recall, flight, process)
+                flight.attempt_id = str(request.number)
             flight = yield from self._serve(request, flight)
         if self._gate:
             self._gate.leave(entry)

@@ -34,6 +34,7 @@ class BatchReport(NamedTuple):
         max_adapters: The number of different adapters that one rank's batch can have.
         adapters: Those of its running and waiting requests.
         waiting_adapters: Those of them that no running request has, if the engine says so.
+        waiting_attempts: The IDs of requests that it has not started, as far as it names them.
     """
 
     num_running: int
@@ -46,6 +47,7 @@ class BatchReport(NamedTuple):
     max_adapters: float = math.inf
     adapters: Collection[str] = ()
     waiting_adapters: Collection[str] = ()
+    waiting_attempts: Collection[str] = ()
 
 
 @dataclass(slots=True)
@@ -63,6 +65,7 @@ class Batch:
         max_adapters: The different adapters that the batch of one rank can have.
         foreign_adapters: Those that its last report named although no flight used them.
         waiting_adapters: Those that had only waiting requests in its last report.
+        waiting_attempts: The IDs of the requests that its last report named as waiting.
         num_reported: The sequences in its last report. ``num_running`` ran, and ``num_waiting`` waited while it lacked room.
     """
 
@@ -82,6 +85,7 @@ class Batch:
     num_running: int = 0
     waiting_adapters: Collection[str] = ()
     report_due_at: float = math.inf
+    waiting_attempts: Collection[str] = ()
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
@@ -100,6 +104,7 @@ class Batch:
         may_have_lower_limit = report.max_size == math.inf or report.usage >= _MIN_FULL_USAGE
         self.max_adapters = report.max_adapters
         self.waiting_adapters = report.waiting_adapters
+        self.waiting_attempts = report.waiting_attempts
         lacks_room = report.is_full and len(report.adapters) <= report.max_adapters
         if lacks_room and report.num_running and may_have_lower_limit:
             self._measured_size = report.num_running

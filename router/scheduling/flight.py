@@ -46,6 +46,7 @@ class Flight:
         on_report: Called with the name and the numbers of each report that has an effect.
         queued_seconds: By how much its prefill lengthens its instance's queue.
         recall: Its owner may set this to a function that restarts the request on an instance, and returns whether it did.
+        attempt_id: Its owner may set this to the ID by which the engine reports that the request waits.
         has_left_standstill: The request was recalled from an engine that stood still. It may be the cause, so it now stays.
         is_complete: It has finished with its whole response.
     """
@@ -65,6 +66,7 @@ class Flight:
         self.is_mirrored = is_mirrored
         self.on_report: Callable[..., None] = lambda *_: None
         self.recall: Callable[[Record], bool] | None = None
+        self.attempt_id = ""
         self.has_left_standstill = False
         self.is_complete = False
         self.demand = forecast.demand
@@ -104,6 +106,11 @@ class Flight:
     @property
     def is_prefilled(self) -> bool:
         return Progress.PREFILL_DONE in self.times
+
+    @property
+    def hides_output(self) -> bool:
+        """Whether its host may be generating tokens that the router does not see."""
+        return not (self.demand.streams or self.holds_prefill or self.demand.max_output_tokens == 1)
 
     @property
     def host(self) -> Record:

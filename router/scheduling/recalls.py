@@ -23,8 +23,8 @@ MIN_RECALL_SECONDS = 1.0
 _MIRROR_SECONDS = 0.05
 # The requests that one router prices after one report of an instance.
 _MAX_REQUESTS = 64
-# Reports lag behind arrivals, so a request that does not stream has started only once it has seemed so for this long.
-_STARTED_SECONDS = 5.0
+# An engine names a waiting request up to two reports after its arrival. Until then, a wrong guess loses little output.
+_UNNAMED_SECONDS = 5.0
 # A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls. Among younger
 # ones, the router cannot tell which already run.
 _MAX_SLOT_WAIT_SECONDS = 5.0
@@ -36,14 +36,12 @@ class Recalls:
     def __init__(self, create_forecast: Callable[[Flight, float], Forecast]) -> None:
         self._create_forecast = create_forecast
         self._flights: dict[Record, dict[Flight, None]] = {}
-        self._seem_started_since: dict[Flight, float] = {}
 
     def add(self, flight: Flight) -> None:
         for record in flight.prefill, flight.decode:
             self._flights.setdefault(record, {})[flight] = None
 
     def remove(self, flight: Flight) -> None:
-        self._seem_started_since.pop(flight, None)
         for record in flight.prefill, flight.decode:
             flights = self._flights.get(record, {})
             flights.pop(flight, None)
@@ -77,9 +75,9 @@ class Recalls:
                 later_seconds += flight.queued_seconds
 
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
-        """Return the flights in an engine's queue, the last first. The engine says only how many there are."""
+        """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
         known = self._flights.get(source, {})
-        flights = [each for each in reversed(known) if each.host is source]
+        flights = [each for each in reversed(known) if each.host is source and _may_wait(each)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         # A prefilled stream would have sent a token if it ran.
@@ -92,16 +90,8 @@ class Recalls:
             num_left = max(num_left, sum(each.num_sequences for each in prompts[:-1]))
         waiting = []
         for flight in flights:
-            if now > self._seem_started_since.get(flight, now) + _STARTED_SECONDS:
-                self.remove(flight)  # Nothing else shows that it has started.
-            elif num_left >= flight.num_sequences:
-                self._seem_started_since.pop(flight, None)
+            if num_left >= flight.num_sequences:
                 waiting.append(flight)
-            elif (
-                not (flight.demand.streams or flight.holds_prefill)
-                and source.batch.worked_at > _get_arrival(flight) + MIN_RECALL_SECONDS
-            ):
-                self._seem_started_since.setdefault(flight, now)
             num_left -= flight.num_sequences
         return waiting
 
@@ -139,6 +129,14 @@ def _get_arrival(flight: Flight) -> float:
     if flight.is_prefilled:
         return flight.times[Progress.PREFILL_DONE] + flight.prediction.transfer
     return flight.times[Progress.DISPATCHED]
+
+
+def _may_wait(flight: Flight) -> bool:
+    """Return False for a request whose recall could discard much of a response."""
+    if not (flight.recall and flight.hides_output):
+        return True
+    batch = flight.host.batch
+    return flight.attempt_id in batch.waiting_attempts or batch.worked_at < _get_arrival(flight) + _UNNAMED_SECONDS
 
 
 def _estimate_queued_at(flight: Flight) -> float:

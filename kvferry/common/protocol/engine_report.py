@@ -10,6 +10,8 @@ import msgspec
 from kvferry.common.protocol.steps import StepTotals, is_plausible
 
 REPORT_HEADER = "x-kvferry-report"
+# The field of ``kv_transfer_params`` by which a router names a request for the report.
+ATTEMPT_ID = "attempt_id"
 
 _MAX_BYTES = 1 << 20
 _MAX_CHARS = 80
@@ -27,6 +29,7 @@ class EngineReport(msgspec.Struct, frozen=True):
         max_adapters: The number of different adapters in one rank's batch, or 0 without LoRA.
         settings: Those that affect its speed, by the name under which operators see them.
         waiting_adapters: Those of ``adapters`` that no running request of a rank has.
+        waiting_attempts: The ``ATTEMPT_ID`` of the latest requests that have started none of their samples.
     """
 
     epoch: int
@@ -35,6 +38,7 @@ class EngineReport(msgspec.Struct, frozen=True):
     max_adapters: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
     settings: Annotated[dict[_ShortText, _ShortText], msgspec.Meta(max_length=64)] = {}
     waiting_adapters: frozenset[str] = frozenset()
+    waiting_attempts: frozenset[str] = frozenset()
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.common.protocol.audits import PARAM
+from kvferry.common.protocol.engine_report import ATTEMPT_ID
 from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_SAMPLES, Action, Feature
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
@@ -196,7 +197,18 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         params = {**self._get_client_params(), **(self._params or {}), **self._get_prompt_params()}
         if self._other_samples:
             params[OTHER_SAMPLES] = self._other_samples
+        if attempt_id := self._name_attempt():
+            params[ATTEMPT_ID] = attempt_id
         return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
+
+    def _name_attempt(self) -> str:
+        """Return an ID for a request that does not stream, because only its engine can tell whether it has started."""
+        flight = self._feedback.flight
+        if flight is None or flight.demand.streams or flight.demand.max_output_tokens == 1:
+            return ""
+        if self._monitors[self._decode].has_report:
+            flight.attempt_id = self._backend.ids.draw(8)
+        return flight.attempt_id
 
     def _get_client_params(self) -> dict[str, Any]:
         """Return the client's transfer parameters, of which the endpoint has kept only those that a client may set."""

@@ -141,6 +141,11 @@ class Monitor(ProxyMonitor):
         self._warm_up = WarmUp(client.name, lambda: self._run_canary(client.key.get_headers()), stall_seconds)
 
     @property
+    def has_report(self) -> bool:
+        """Whether its connector reports its steps and its waiting requests."""
+        return self._steps.has_report
+
+    @property
     def _update_failure(self) -> str:
         """How a weight update has left the engine unusable, if one has. Even a canary could crash it then."""
         return self._weight_reports.latest.failure

@@ -56,6 +56,10 @@ class StepReports:
         return {"--max-loras": str(self._max_adapters)} if self._max_adapters < math.inf else {}
 
     @property
+    def has_report(self) -> bool:
+        return self._report is not None
+
+    @property
     def needed_metrics(self) -> tuple[str, ...]:
         if self._report:
             return ()
@@ -87,13 +91,22 @@ class StepReports:
         self._read_adapters(text)
 
     def extend(self, batch: BatchReport) -> BatchReport:
-        """Return ``batch`` with the steps and adapters."""
+        """Return ``batch`` with the steps and adapters.
+
+        vLLM counts a request that waits for an adapter slot, or for any slot after its hand-off, like one that loads KV.
+        """
+        batch = self._add_details(batch)
+        lacks_slots = batch.num_running >= batch.max_size or len(batch.adapters) > batch.max_adapters
+        return batch._replace(is_full=True) if lacks_slots and batch.has_queue and batch.num_running else batch
+
+    def _add_details(self, batch: BatchReport) -> BatchReport:
         if report := self._report:
             return batch._replace(
                 steps=report.steps,
                 max_adapters=report.max_adapters or math.inf,
                 adapters=report.adapters,
                 waiting_adapters=report.waiting_adapters,
+                waiting_attempts=report.waiting_attempts,
             )
         return batch._replace(steps=dict(self._meter.totals) or None, max_adapters=self._max_adapters, adapters=self._adapters)
 

@@ -46,7 +46,7 @@ def test_waiting_request_goes_to_an_idle_instance_and_the_running_one_stays(stre
     pool = Pool()
     pool.send(streams=streams)
     waiting = pool.send(streams=streams)
-    pool.report(5.0, 1)
+    pool.report(4.0, 1)
     assert list(pool.recalled) == [waiting]
     assert pool.recalled[waiting].pair.key == ("i1", "i1")
 
@@ -80,6 +80,15 @@ def test_unstreamed_response_that_has_started_is_not_mistaken_for_a_later_waitin
     pool.report(2.0, 0)
     pool.report(60.0, 1)
     assert not pool.recalled
+
+
+@pytest.mark.parametrize("named", [(), ("first",), ("second",)])
+def test_unstreamed_request_that_may_have_run_for_long_is_recalled_only_if_its_engine_names_it(named):
+    pool = Pool()
+    for attempt_id in "first", "second":
+        pool.send(streams=False).attempt_id = attempt_id
+    pool.report(60.0, 1, waiting_attempts=named)
+    assert tuple(each.attempt_id for each in pool.recalled) == named
 
 
 def test_unstreamed_request_that_one_report_has_missed_is_still_recalled():
@@ -156,7 +165,7 @@ def test_request_whose_adapter_has_no_slot_is_recalled_instead_of_a_later_one_th
     pool = Pool()
     waiting = pool.send(model="a", streams=False)
     pool.send(model="b", streams=False)
-    pool.report(5.0, 1, max_adapters=1, adapters={"a", "b"}, waiting_adapters={"a"})
+    pool.report(4.0, 1, max_adapters=1, adapters={"a", "b"}, waiting_adapters={"a"})
     assert list(pool.recalled) == [waiting]
 
 

@@ -85,6 +85,10 @@ def test_estimates_are_not_misled_by(seed):
     assert "VIOLATION" not in simulate(f"--seed={seed}")
 
 
+def test_recall_discards_no_response_that_several_routers_sent_at_once():
+    assert "VIOLATION" not in simulate("--seed=931303")
+
+
 def test_later_flood_does_not_take_the_headroom_of_an_earlier_one():
     assert "VIOLATION" not in simulate("--seed=600005")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 
-from kvferry.common.protocol.engine_report import EngineReport
+from kvferry.common.protocol.engine_report import ATTEMPT_ID, EngineReport
 from kvferry.common.protocol.trails import Feature
 from tests.sim.load.cache import BLOCK_TOKENS
 from tests.sim.load.instance import CAPACITY_TOKENS, TRANSFER_SECONDS, Instance, count_sequences
@@ -82,7 +82,9 @@ class VllmInstance(Instance):
     def _describe(self, path):
         if path == "/health" and self.world.plan.reports_steps:
             self._meter_decode_steps()
-            return EngineReport(1, self._meter.totals).encode()
+            params = [each.call.body.get("kv_transfer_params", {}) for each in self.waiting + self.loading + self.loaded]
+            attempts = frozenset(each[ATTEMPT_ID] for each in params if ATTEMPT_ID in each)
+            return EngineReport(1, self._meter.totals, waiting_attempts=attempts).encode()
         if path != "/metrics":
             return None
         if not self.world.plan.has_metrics:

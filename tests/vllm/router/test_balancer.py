@@ -115,6 +115,28 @@ async def test_samples_distort_neither_the_objective_nor_the_pressure(pool):
     assert later_pressure < pressure + 0.2
 
 
+async def test_unstreamed_request_is_recalled_after_a_long_wait_and_no_output_is_repeated(pool):
+    """The engine has slots for two of the three adapters. The second instance takes many seconds to join."""
+
+    async def send(http, adapter):
+        body = {"model": adapter, "prompt": [5, 6], "max_tokens": 400, "ignore_eos": True}
+        response = await http.post("/v1/completions", json=body)
+        assert response.json()["usage"]["completion_tokens"] == 400
+
+    await pool.resize(1)
+    async with pool.routing() as http:
+        [before] = await pool.read_counters("generation_tokens")
+        async with asyncio.TaskGroup() as group:
+            for adapter in ADAPTERS[:3]:
+                group.create_task(send(http, adapter))
+            await asyncio.sleep(6)
+            await pool.resize(2)
+        first, second = await pool.read_counters("generation_tokens")
+        assert "kvferry_recalls_total 1" in (await http.get("/metrics")).text
+    assert first - before == 800
+    assert 400 <= second < 410  # It has also run a canary.
+
+
 async def test_engine_names_the_adapter_that_has_no_slot(pool):
     await pool.resize(2)
     instance = pool.instances[0]

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from functools import partial
 
 import pytest
 
@@ -28,6 +29,23 @@ async def count_burst_steps(pool, http):
     before = await read_steps()
     await asyncio.gather(*(Stream(tuple(each), NUM_TOKENS).read(http) for each in make_prompts("burst", NUM_SLOTS + 6, 40)))
     return max(new - old for new, old in zip(await read_steps(), before, strict=True))
+
+
+async def check_waiting_attempts(instance):
+    """The first request has one sample more than the batch has slots, so it has started although the second waits behind it."""
+
+    async def send(attempt_id, num_samples):
+        body = {"model": "tiny", "prompt": [5, 6], "n": num_samples, "max_tokens": 10, "ignore_eos": True}
+        response = await instance.http.post("/v1/completions", json=body | {"kv_transfer_params": {"attempt_id": attempt_id}})
+        assert response.status_code == 200, response.text
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(send("started", NUM_SLOTS + 1))
+        await wait_until(partial(instance.read_metric, "num_requests_waiting"), "the batch is full")
+        second = group.create_task(send("waiting", 2))
+        while "waiting" not in (named := (await read_report(instance)).waiting_attempts):
+            assert not second.done()
+    assert named == {"waiting"}
 
 
 async def check_move(pool, http):
@@ -57,6 +75,7 @@ async def test_burst_takes_the_steps_of_a_balancer_and_a_stream_leaves_a_slow_in
             steps = (await read_report(instance)).steps[4]  # These have 8 to 15 sequences.
             assert steps.num_generated == steps.num_sequences
             assert steps.seconds / steps.num_steps > 0.8 * STEP_SECONDS
+        await check_waiting_attempts(pool.instances[0])
         async with pool.routing() as http:
             ours = await count_burst_steps(pool, http)
             print(f"the burst took {ours:.0f} steps, and {theirs:.0f} behind nginx")

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvferry.common.protocol.engine_report import REPORT_HEADER, EngineReport, format_settings, parse_engine_report
+from kvferry.common.protocol.engine_report import ATTEMPT_ID, REPORT_HEADER, EngineReport, format_settings, parse_engine_report
 from kvferry.common.protocol.steps import sum_ranks
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.vllm.compat.liveness import call_cores
 from kvferry.workers.vllm.compat.runtime import require_on_stack
-from kvferry.workers.vllm.compat.types import VllmConfig
+from kvferry.workers.vllm.compat.types import Request, VllmConfig
 from kvferry.workers.vllm.metrics.step_work import StepRecorder
 
 if TYPE_CHECKING:
@@ -34,6 +34,9 @@ _WAIT_SECONDS = 0.05
 # A router's first check waits longer, because there is no recent response.
 _FIRST_WAIT_SECONDS = 0.5
 _RECENT_SECONDS = 5.0
+# These limits keep one rank's part of the report small.
+_MAX_ATTEMPTS = 256
+_MAX_ID_CHARS = 32
 
 
 def start_in_scheduler(context: SchedulerContext) -> StepRecorder:
@@ -47,10 +50,26 @@ def start_in_scheduler(context: SchedulerContext) -> StepRecorder:
         with_adapter = [each for each in requests.values() if each.lora_request] if config.lora_config else []
         adapters = frozenset(each.lora_request.lora_name for each in with_adapter)
         running = {each.lora_request.lora_name for each in with_adapter if each.status.name == "RUNNING"}
-        return EngineReport(epoch, recorder.meter.totals, adapters, waiting_adapters=adapters - running).encode().decode()
+        attempts = _find_waiting_attempts(requests.values())
+        state = EngineReport(
+            epoch, recorder.meter.totals, adapters, waiting_adapters=adapters - running, waiting_attempts=attempts
+        )
+        return state.encode().decode()
 
     setattr(core, _METHOD, report)
     return recorder
+
+
+def _find_waiting_attempts(requests: Iterable[Request]) -> frozenset[str]:
+    """The samples and prompts of a request share its ID."""
+    is_waiting: dict[str, bool] = {}
+    for request in requests:
+        attempt_id = (request.kv_transfer_params or {}).get(ATTEMPT_ID)
+        if isinstance(attempt_id, str) and attempt_id.isascii() and len(attempt_id) <= _MAX_ID_CHARS:
+            has_started = request.status.name == "RUNNING" or request.num_output_tokens > 1  # A hand-off can bring one token.
+            is_waiting[attempt_id] = is_waiting.get(attempt_id, True) and not has_started
+    waiting = [attempt_id for attempt_id, waits in is_waiting.items() if waits]
+    return frozenset(waiting[-_MAX_ATTEMPTS:])
 
 
 def start_in_server(context: ServerContext) -> None:
@@ -107,6 +126,7 @@ class ReportMiddleware:
             steps=sum_ranks(core.steps for core in cores),
             adapters=frozenset[str]().union(*(core.adapters for core in cores)),
             waiting_adapters=frozenset[str]().union(*(core.waiting_adapters for core in cores)),
+            waiting_attempts=frozenset[str]().union(*(core.waiting_attempts for core in cores)),
         )
 
 

@@ -73,3 +73,11 @@ def test_latest_series_names_the_adapters():
     batch = read_scrapes(line % (b"a,b", b"c", b"1.8e+09") + line % (b"d", b"", b"1.7e+09"))
     assert batch.max_adapters == 2
     assert batch.adapters == set("abc")
+
+
+@pytest.mark.parametrize(("num_running", "adapters", "is_full"), [(3, "ab", False), (4, "ab", True), (3, "abc", True)])
+def test_deferred_request_waits_for_room_if_the_batch_or_the_adapter_slots_are_full(num_running, adapters, is_full):
+    reports = StepReports()
+    reports.read_health(EngineReport(1, adapters=frozenset(adapters), max_adapters=2).encode())
+    assert reports.extend(BatchReport(num_running, max_size=4, has_queue=True)).is_full == is_full
+    assert not reports.extend(BatchReport(num_running, max_size=4)).is_full
