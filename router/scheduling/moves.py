@@ -46,7 +46,8 @@ class Round:
         backlog = source.backlog
         # An engine preempts its newest streams, which then have no KV to move. They go on once older ones have made room.
         num_own = backlog.num_decodes - backlog.num_mirrored_decodes - backlog.num_awaiting_prefill
-        self._num_preempted = min(source.batch.num_waiting - backlog.num_awaiting_prefill, num_own // 2)
+        mean_samples = 1 + backlog.responses.num_extra_samples / max(1, backlog.num_decodes)
+        self._num_preempted = min(source.batch.num_waiting - backlog.num_awaiting_prefill, num_own * mean_samples // 2)
         pool = scheduler.pools.find(source)
         if pool is None or source.duty is None or source.is_isolated or backlog.num_decodes <= backlog.num_mirrored_decodes:
             return

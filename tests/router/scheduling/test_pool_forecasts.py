@@ -79,6 +79,21 @@ def test_moves_pass_over_preempted_streams_and_reach_an_instance_that_has_just_s
     assert targets == [None, None, None, prefill.decode]
 
 
+def test_moves_count_preempted_samples():
+    scheduler = create_pool([Role.BOTH] * 2)
+    streams = [place(scheduler, 0.0, 100, {"i1"}, min_output_tokens=2000, num_samples=4) for _ in range(12)]
+    for stream in streams:
+        stream.first_token(1.0)
+    source = streams[0].decode
+    source.batch.num_slots = 28
+    source.batch.num_waiting = 20
+    scheduler.registry.records["i1"].batch.worked_at = 0.0
+    scheduler.pools.update(2.0)
+    moves = Round(scheduler, source, lambda _: True, 2.0)
+    targets = [moves.choose_target(each.demand, 150, 50, 1000, moves.targets, 2.0) for each in streams[:6]]
+    assert [each is not None for each in targets] == [False] * 5 + [True]
+
+
 def test_prefill_on_one_data_parallel_rank_stalls_the_responses_of_all():
     def price_stall(num_ranks):
         scheduler = create_pool([Role.BOTH])
