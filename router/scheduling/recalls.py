@@ -28,6 +28,8 @@ _UNNAMED_SECONDS = 5.0
 # A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls. Among younger
 # ones, the router cannot tell which already run.
 _MAX_SLOT_WAIT_SECONDS = 5.0
+# A wait for room lasts until responses of unknown lengths end, whereas the time of a prefill is known. So it counts this often.
+_ROOM_WAIT_FACTOR = 2.0
 
 
 class Recalls:
@@ -114,7 +116,9 @@ class Recalls:
         seconds = {}
         for target in targets:
             if flight.demand.model in target.instance.models and target.instance.name not in flight.demand.too_short:
-                slower_tpot = max(0.0, forecast.assess(target).step / flight.tokens_per_event - tpot)
+                slower_tpot = forecast.assess(target).step / flight.tokens_per_event - tpot
+                if target not in idle:  # Its prefills would slow the response too.
+                    slower_tpot = max(0.0, slower_tpot)
                 seconds[target] = _predict_going(target, forecast) + slower_tpot * forecast.response.num_tokens
         if may_return:  # Its sender has the whole prompt, and so is quicker than an idle instance unless it has a queue.
             sender = forecast.assess(flight.prefill)
@@ -169,6 +173,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     room_wait = here.room_wait
     if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
+    room_wait *= _ROOM_WAIT_FACTOR
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
     if flight.demand.model in flight.host.batch.waiting_adapters:
         # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.
@@ -176,7 +181,10 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     overdue = waited - flight.prediction.plan.queue
     if ahead < 0:  # The prompts ahead should have ended, so their prediction says nothing more.
         overdue = max(overdue, min(waited, -ahead), waited / 2)
-    return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
+    transfer = flight.prediction.transfer
+    if flight.holds_prefill and not forecast.profile.kv_bytes_per_token.value:
+        transfer = forecast.guess_wire_seconds(flight.prefill, flight.decode)
+    return compute + transfer + max(room_wait, ahead, overdue) + standstill
 
 
 def _predict_going(target: Record, forecast: Forecast) -> float:

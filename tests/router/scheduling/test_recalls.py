@@ -66,6 +66,17 @@ def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited_
     assert len(pool.recalled) == num_recalled
 
 
+def test_request_with_a_short_wait_leaves_a_slow_batch_for_an_idle_instance():
+    pool = Pool()
+    for _ in range(64):
+        pool.send(prompt_tokens=50_000).first_token(0.1)
+    waiting = pool.send(min_output_tokens=1000)
+    pool.scheduler.report_engine_load("i0", 65, 0.5)
+    pool.scheduler.registry.records["i0"].backlog.used_tokens = 0
+    pool.scheduler.report_batch("i0", BatchReport(64, 256, has_queue=True, is_full=True, has_worked=True), 0.5)
+    assert list(pool.recalled) == [waiting]
+
+
 def test_request_stays_if_the_idle_instance_has_too_short_a_context():
     pool = Pool()
     pool.send()

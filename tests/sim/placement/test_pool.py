@@ -91,6 +91,7 @@ def test_pool_keeps_up_in_a_short_burst(seed):
 
 
 @pytest.mark.slow
-def test_turn_does_not_wait_for_its_prefix_if_an_idle_instance_is_sooner():
-    scenario = draw_scenario(620028)
+@pytest.mark.parametrize("seed", [620028, 810435, 780187], ids=["queue", "full_batch", "unmeasured_link"])
+def test_turn_does_not_wait_for_its_prefix_if_an_idle_instance_is_sooner(seed):
+    scenario = draw_scenario(seed)
     assert measure(scenario, build_simulation(scenario)).idling is None
