@@ -51,7 +51,7 @@ class Recalls:
                 self._flights.pop(record, None)
 
     def relieve(self, source: Record, members: Sequence[Record], now: float, *, may_stall: bool) -> None:
-        """Recall requests from ``source``, which has just reported its batch, to the idle ones of its pool's ``members``.
+        """Recall requests from ``source``, by its last report, to the idle ones of its pool's ``members``.
 
         If a recall ``may_stall`` other responses, those with free slots also take requests from a batch that is full or
         stands still.
@@ -73,7 +73,9 @@ class Recalls:
                 num_priced += 1
                 target = self._choose_target(flight, idle, spare, later_seconds, now)
                 has_left = target is not None and flight.recall(target)
-            if not has_left and not flight.is_prefilled:
+            if has_left:
+                source.batch.num_waiting = max(0, source.batch.num_waiting - flight.num_sequences)
+            elif not flight.is_prefilled:
                 later_seconds += flight.queued_seconds
 
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:

@@ -173,6 +173,7 @@ class Scheduler:
         only_prefills = backlog.num_prefills > 0 and backlog.num_decodes + backlog.num_foreign == backlog.num_awaiting_prefill
         if report.max_size == math.inf and record.instance.role.decodes and (backlog.busy_until > now or only_prefills):
             report = report._replace(is_full=False)  # A queue behind a prefill says nothing about the size of the batch.
+        has_emptied = record.batch.num_running > 0 and not report.num_running
         record.batch.update(report, now)
         record.batch.foreign_adapters = set(report.adapters) - backlog.adapters.keys() if backlog.num_foreign else set()
         if report.is_full:  # Flights that wait for room hold no KV, which would look like sharing.
@@ -181,7 +182,10 @@ class Scheduler:
         if report.steps:
             learn_steps(self.get_profile(record.instance), backlog, report.steps, now)
         if record.duty and backlog.used_tokens is not None and (pool := self.pools.find(record)):
-            self._recalls.relieve(record, pool.records, now, may_stall=not self.has_tpot_objective)
+            # Only a report may show that an instance is idle, and those with a queue may have reported just before it.
+            others = [each for each in pool.records if each.batch.num_waiting and each is not record] if has_emptied else []
+            for source in record, *others:
+                self._recalls.relieve(source, pool.records, now, may_stall=not self.has_tpot_objective)
 
     def prune(self) -> None:
         """Forget the links and models of instances that have left."""
