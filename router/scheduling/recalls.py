@@ -81,7 +81,7 @@ class Recalls:
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
         known = self._flights.get(source, {})
-        flights = [each for each in reversed(known) if each.host is source and _may_wait(each)]
+        flights = [each for each in reversed(known) if each.host is source and _may_wait(each, now)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         # A prefilled stream would have sent a token if it ran.
@@ -137,11 +137,13 @@ def _get_arrival(flight: Flight) -> float:
     return flight.times[Progress.DISPATCHED]
 
 
-def _may_wait(flight: Flight) -> bool:
+def _may_wait(flight: Flight, now: float) -> bool:
     """Return False for a request whose recall could discard much of a response."""
     if not (flight.recall and flight.hides_output):
         return True
     batch = flight.host.batch
+    if batch.num_waiting and now > batch.queued_at + MIN_RECALL_SECONDS:  # It may have run since that report.
+        return False
     return flight.attempt_id in batch.waiting_attempts or batch.worked_at < _get_arrival(flight) + _UNNAMED_SECONDS
 
 
