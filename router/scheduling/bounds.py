@@ -62,6 +62,18 @@ def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> lis
     return [each for each in beyond if forecast.get_hit_ratio(each) < max_hit + MIN_HIT_RATIO]
 
 
+def awaits_first_handoff(sender: Record, receiver: Record, forecast: Forecast) -> bool:
+    """Return whether a pooled instance should not use a path until an earlier hand-off has shown the network's speed.
+
+    A whole burst would otherwise be bound to its receivers before the network turns out to be too slow for it.
+    """
+    profile = forecast.profile
+    is_never_measured = profile.has_handed_off and not profile.kv_bytes_per_token.value
+    if sender.instance.role is not Role.BOTH or is_never_measured:  # Other connectors do not report their hand-offs.
+        return False
+    return forecast.network.is_being_measured(sender.instance, receiver.instance, forecast.now)
+
+
 def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float) -> bool:
     """Return whether a prefill is too likely to stall a response on its instance beyond the objective."""
     if not plan.record.instance.role.decodes:

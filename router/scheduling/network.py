@@ -156,6 +156,11 @@ class Network:
                 seconds = shared
         return seconds / self.get_health(sender, receiver, is_fetch=is_fetch)
 
+    def is_being_measured(self, sender: Instance, receiver: Instance, now: float) -> bool:
+        """Return whether a path has an open transfer on a link of whose kind none has been measured lately."""
+        route = self._find_route(sender, receiver, is_fetch=False)
+        return any(link.open and now > link.typical.expires_at for link in route)
+
     def predict_typical_seconds(self, num_bytes: float) -> float:
         """Return how long a transfer takes that has typical links to itself."""
         nvlink_bytes = num_bytes * self._nvlink_share.value

@@ -70,6 +70,14 @@ def test_pool_does_not_specialize_where_that_loses(seed):
     assert compare(draw_scenario(seed), max_runs=3).goodput >= LOSS
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [824441, 824698], ids=["no_handoff_so_far", "after_a_quiet_spell"])
+def test_burst_is_not_bound_to_a_slow_network_that_has_not_been_measured(seed):
+    comparison = compare(draw_scenario(seed), max_runs=1)
+    assert comparison.throughput >= LOSS
+    assert comparison.idling is None
+
+
 def test_last_requests_of_a_burst_do_not_queue_behind_a_batch_that_has_just_started():
     assert compare(draw_scenario(600158), max_runs=1).throughput >= 0.9
 
