@@ -301,7 +301,9 @@ class Forecast:
             oldest = None if backlog.num_foreign else next(iter(backlog.streams), None)
             if oldest:  # The responses may be much longer than predicted.
                 lifetime = max(lifetime, self.now - max(oldest.start, backlog.freed_at))
-            adapter_wait = lifetime * self._count_adapter_rounds(record)
+            # An adapter keeps its slot until its last response has ended, so long ones on this instance do count there.
+            adapter_lifetime = max(lifetime, mean_tokens * step / profile.tokens_per_step.value)
+            adapter_wait = adapter_lifetime * self._count_adapter_rounds(record)
             done = min(max(0.0, self.now - oldest.start) / lifetime, 0.5) if oldest else 0.5
             room_wait = adapter_wait + lifetime * _count_rounds(fill, done)
             prefill_wait = adapter_wait + lifetime * _count_rounds(occupancy.measure_fill(1, prompt_kv), done)

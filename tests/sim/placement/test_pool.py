@@ -99,7 +99,7 @@ def test_pool_keeps_up_in_a_short_burst(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [620028, 810435, 780187], ids=["queue", "full_batch", "unmeasured_link"])
+@pytest.mark.parametrize("seed", [620028, 810435, 780187, 830423], ids=["queue", "full_batch", "unmeasured_link", "adapter_slot"])
 def test_turn_does_not_wait_for_its_prefix_if_an_idle_instance_is_sooner(seed):
     scenario = draw_scenario(seed)
     assert measure(scenario, build_simulation(scenario)).idling is None
