@@ -21,6 +21,8 @@ _MAX_TARGET_QUEUE_SECONDS = 2.0
 MIN_RECALL_SECONDS = 1.0
 # Another router's request is seen up to this late. Each router would otherwise take its own for the one that runs.
 _MIRROR_SECONDS = 0.05
+# After this time, the requests that a report showed as waiting may have started.
+_FRESH_SECONDS = 0.1
 # The requests that one router prices after one report of an instance.
 _MAX_REQUESTS = 64
 # An engine names a waiting request up to two reports after its arrival. Until then, a wrong guess loses little output.
@@ -51,7 +53,7 @@ class Recalls:
                 self._flights.pop(record, None)
 
     def relieve(self, source: Record, members: Sequence[Record], now: float, *, may_stall: bool) -> None:
-        """Recall requests from ``source``, by its last report, to the idle ones of its pool's ``members``.
+        """Recall requests from ``source``, which has just reported its batch, to the idle ones of its pool's ``members``.
 
         If a recall ``may_stall`` other responses, those with free slots also take requests from a batch that is full or
         stands still.
@@ -81,7 +83,7 @@ class Recalls:
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
         known = self._flights.get(source, {})
-        flights = [each for each in reversed(known) if each.host is source and _may_wait(each, now)]
+        flights = [each for each in reversed(known) if each.host is source and _may_wait(each)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         # A prefilled stream would have sent a token if it ran.
@@ -130,6 +132,11 @@ class Recalls:
         return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
 
 
+def list_freshly_queued(members: Sequence[Record], now: float) -> list[Record]:
+    """Return the instances that have just reported a queue."""
+    return [each for each in members if each.batch.num_waiting and now < each.batch.queued_at + _FRESH_SECONDS]
+
+
 def _get_arrival(flight: Flight) -> float:
     """Return since when a request's host could have worked on it."""
     if flight.is_prefilled:
@@ -137,13 +144,11 @@ def _get_arrival(flight: Flight) -> float:
     return flight.times[Progress.DISPATCHED]
 
 
-def _may_wait(flight: Flight, now: float) -> bool:
+def _may_wait(flight: Flight) -> bool:
     """Return False for a request whose recall could discard much of a response."""
     if not (flight.recall and flight.hides_output):
         return True
     batch = flight.host.batch
-    if batch.num_waiting and now > batch.queued_at + MIN_RECALL_SECONDS:  # It may have run since that report.
-        return False
     return flight.attempt_id in batch.waiting_attempts or batch.worked_at < _get_arrival(flight) + _UNNAMED_SECONDS
 
 

@@ -35,7 +35,7 @@ from kvferry.router.scheduling.policy import (
     Progress,
     Rng,
 )
-from kvferry.router.scheduling.recalls import Recalls
+from kvferry.router.scheduling.recalls import Recalls, list_freshly_queued
 from kvferry.router.scheduling.residency import Residency
 from kvferry.types import Role
 
@@ -183,8 +183,8 @@ class Scheduler:
             learn_steps(self.get_profile(record.instance), backlog, report.steps, now)
         if record.duty and backlog.used_tokens is not None and (pool := self.pools.find(record)):
             # Only a report may show that an instance is idle, and those with a queue may have reported just before it.
-            others = [each for each in pool.records if each.batch.num_waiting and each is not record] if has_emptied else []
-            for source in record, *others:
+            others = list_freshly_queued(pool.records, now) if has_emptied else []
+            for source in dict.fromkeys([record, *others]):
                 self._recalls.relieve(source, pool.records, now, may_stall=not self.has_tpot_objective)
 
     def prune(self) -> None:

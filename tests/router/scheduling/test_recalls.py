@@ -66,11 +66,11 @@ def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited_
     assert len(pool.recalled) == num_recalled
 
 
-@pytest.mark.parametrize(("streams", "now", "is_recalled"), [(True, 4.5, True), (False, 3.5, True), (False, 4.5, False)])
-def test_instance_that_reports_an_empty_batch_takes_requests_at_once_unless_they_may_have_run_unseen(streams, now, is_recalled):
+@pytest.mark.parametrize(("now", "is_recalled"), [(3.05, True), (3.5, False)])
+def test_instance_that_reports_an_empty_batch_takes_requests_at_once_unless_they_may_have_started(now, is_recalled):
     pool = Pool()
     pool.send().first_token(0.1)
-    waiting = pool.send(streams=streams)
+    waiting = pool.send()
     pool.scheduler.registry.records["i1"].backlog.used_tokens = 0
     pool.scheduler.report_engine_load("i1", 1, 1.0)  # Another router's request.
     pool.scheduler.report_batch("i1", BatchReport(1, 1, has_worked=True), 1.0)
