@@ -138,7 +138,8 @@ class Suspicion:
         attempt = self._machine.attempt
         point = Point(attempt, _find_work(name, pair), self._count_streamed() if attempt > 1 else 0)
         has_rivals = record is not None and _is_shared(record)
-        self._visits[name] = Visit(name, engine, self._clock.now(), point, had_rivals=has_rivals)
+        last_chosen = record.last_chosen if record else 0
+        self._visits[name] = Visit(name, engine, self._clock.now(), point, had_rivals=has_rivals, last_chosen=last_chosen)
 
     def excuse(self, name: str) -> None:
         """Forget the latest call to an instance, because it has not arrived or the instance is shutting down."""
@@ -169,7 +170,9 @@ class Suspicion:
         if name not in self._visits or record is None:
             return True
         # The errors of other routers' requests may have arrived first, and those then no longer count as load.
-        has_rivals = self._visits[name].had_rivals or _is_shared(record) or bool(self._trials.suspects)
+        visit = self._visits[name]
+        had_rivals = visit.had_rivals or record.last_chosen != visit.last_chosen
+        has_rivals = had_rivals or _is_shared(record) or bool(self._trials.suspects)
         ready = {*registry.list_ready(demand.model, demand.engine, 0), *registry.list_ready(demand.model, demand.engine, 1)}
         others = ready - {name}
         if has_rivals and len(others) > 1:
@@ -178,7 +181,7 @@ class Suspicion:
             return False
         if self._crash_records.is_empty and not (self._trials.suspects or self._peers.has_any()):
             return False  # No request has had a first crash.
-        self._unexplained = self._visits[name], error
+        self._unexplained = visit, error
         return True
 
     # For the driver.

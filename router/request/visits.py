@@ -38,6 +38,7 @@ class Visit:
         seconds: How long the failed call took.
         has_error_response: The instance has reported the failure itself, as opposed to dropping the connection.
         had_rivals: The instance had other requests when the call started.
+        last_chosen: That of the instance's record when the call started. It changes with each later request there.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Visit:
     has_error_response: bool = False
     fate: Fate = Fate.ALIVE
     had_rivals: bool = False
+    last_chosen: int = 0
 
     async def examine(self, seconds: float) -> None:
         """Update the fate of a failed call's instance, which may die some time after the failure."""

@@ -42,6 +42,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
         pytest.param(7633, id="an instance exits while its last event waits for the prefill's usage"),
         pytest.param(851905, id="a bystander's error arrives after that of another router's request"),
         pytest.param(700955, id="a bystander's error arrives after a suspect's second crash has ended the suspect"),
+        pytest.param(970487, id="a fatal request of another router arrives after a bystander, and fails before it"),
         pytest.param(701444, id="a query precedes its request's first decode attempt"),
         pytest.param(701510, id="a stream fails over in a pool whose proxy drops headers"),
         pytest.param(890638, id="a router stops as soon as its last request has ended"),

@@ -41,8 +41,10 @@ def _check_retry(world, history):
     """Judge the failure of a request whose client has no output yet."""
     request = history.request
     # Without Redis, a router does not see another's fatal request, so its own can be the only one that it knows on the engine.
-    shares_nothing = len(world.plan.routers) > 1 and not world.plan.is_discovered
-    if shares_nothing and "may have caused the crash" in str(history.error):
+    shares_nothing = len(world.plan.routers) > 1 and (world.plan.directory_losses or not world.plan.is_discovered)
+    # A request that may be fatal does not get a model's last instance.
+    has_no_spare = sum(start <= request.at for start, _ in world.plan.slots.values()) <= 2
+    if (shares_nothing or has_no_spare) and "may have caused the crash" in str(history.error):
         return None
     # SGLang needs a matching pair, and a router has three attempts to find one whose differences are not announced.
     has_differences = len({(each.weights_name, each.settings.template) for each in world.instances}) > 1
