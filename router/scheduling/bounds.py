@@ -35,8 +35,13 @@ def list_needlessly_full(decodes: Sequence[Record], forecast: Forecast) -> list[
 
 
 def _is_worth_waiting(record: Record, other_hit: float, forecast: Forecast) -> bool:
-    lead = forecast.get_hit_ratio(record) - other_hit
     min_seconds = min(_MIN_PREFIX_SECONDS, forecast.assess(record).room_wait)
+    return _saves_compute(record, other_hit, min_seconds, forecast)
+
+
+def _saves_compute(record: Record, other_hit: float, min_seconds: float, forecast: Forecast) -> bool:
+    """Return whether an instance's cached prefix takes at least ``min_seconds`` longer to compute than another hit."""
+    lead = forecast.get_hit_ratio(record) - other_hit
     return lead >= MIN_HIT_RATIO and lead * forecast.predict_cold_seconds() >= min_seconds
 
 
@@ -65,11 +70,14 @@ def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> lis
 def awaits_first_handoff(sender: Record, receiver: Record, forecast: Forecast) -> bool:
     """Return whether a pooled instance should not use a path until an earlier hand-off has shown the network's speed.
 
-    A whole burst would otherwise be bound to its receivers before the network turns out to be too slow for it.
+    A whole burst would otherwise be bound to its receivers before the network turns out to be too slow for it. A long cached
+    prefix is sent at once, because the receiver would have to compute it again.
     """
     profile = forecast.profile
     is_never_measured = profile.has_handed_off and not profile.kv_bytes_per_token.value
     if sender.instance.role is not Role.BOTH or is_never_measured:  # Other connectors do not report their hand-offs.
+        return False
+    if _saves_compute(sender, forecast.get_hit_ratio(receiver), _MIN_PREFIX_SECONDS, forecast):
         return False
     return forecast.network.is_being_measured(sender.instance, receiver.instance, forecast.now)
 
