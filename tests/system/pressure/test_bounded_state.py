@@ -111,6 +111,8 @@ async def test_router_memory_stops_growing_once_its_bounded_histories_are_full(t
                 for _ in range(num_rounds):
                     await traffic.send_requests(session, engines, long_bytes=17_000)
                 await eventually(lambda: not (state.stall_listeners or state._background), "all requests have ended")
+                for publish in state.shared.publishers:  # The clock decides how much is still buffered.
+                    publish()
                 sizes.append(measure([cluster.router]))
     assert all(sizes[1][path] for path in ("RequestLog._requests", "KnownPrompts._known", "RecentHashes.previous"))
     assert not list_growing(*sizes)
