@@ -89,11 +89,18 @@ def _read_events(world, history, events):
             _read_object(world, history, decode(event.removeprefix(b"data: ")))
 
 
+def _cannot_fail_over(history):
+    """Return whether a stream's instance records no trail, and its text does not suffice to continue it."""
+    request = history.request
+    instance = history.list_owners()[-1].instance
+    records_trail = instance.has_plugin and not instance.settings.drops_headers
+    return not records_trail and (request.num_samples > 1 or not request.includes_reasoning)
+
+
 def _read_object(world, history, body):
     answer = history.answer
     if "error" in body:
-        # Several samples cannot fail over without a trail, so their client gets the crash as from a plain server.
-        if answer.ids and history.request.num_samples > 1 and history.list_owners()[-1].instance.settings.drops_headers:
+        if answer.ids and _cannot_fail_over(history):  # Its client gets the crash as from a plain server.
             history.error = InternalError(body["error"]["message"])
         else:
             world.report(f"wrong event: {history.request.name} gets the engine's {body}")
