@@ -13,6 +13,7 @@ from operator import attrgetter
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.flight import Flight, Progress
 from kvferry.router.scheduling.forecast import Forecast
+from kvferry.router.scheduling.occupancy import count_adapters
 
 # A target gets only the work that lasts until the next report, by when other instances may be idle too. Brief prompts
 # hardly add to that, and keep it busy if the others turn out to load their prefixes.
@@ -169,6 +170,12 @@ def _is_prefilling(flight: Flight, now: float) -> bool:
     return not flight.is_prefilled and plan.queue <= now - _get_arrival(flight) <= plan.seconds + MIN_RECALL_SECONDS
 
 
+def _lacks_adapter_slot(flight: Flight) -> bool:
+    """An engine also names the adapter of a request that only waits for another prompt, so the slots must be contested."""
+    host = flight.host
+    return flight.demand.model in host.batch.waiting_adapters and count_adapters(host) > host.batch.max_adapters
+
+
 def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -> float:
     """Return the time to a waiting request's first token. The longer it is overdue, the longer it is likely to go on waiting."""
     here = forecast.assess_member(flight.host)
@@ -184,7 +191,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
     room_wait *= _ROOM_WAIT_FACTOR
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
-    if flight.demand.model in flight.host.batch.waiting_adapters:
+    if _lacks_adapter_slot(flight):
         # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.
         room_wait = max(waited, room_wait + max(0.0, ahead))
     overdue = waited - flight.prediction.plan.queue

@@ -196,6 +196,19 @@ def test_request_whose_adapter_has_no_slot_is_recalled_instead_of_a_later_one_th
     assert list(pool.recalled) == [waiting]
 
 
+@pytest.mark.parametrize(("max_adapters", "is_recalled"), [(1, True), (2, False)])
+def test_cached_turn_stays_behind_a_prompt_that_ends_soon_unless_its_adapter_has_no_slot(max_adapters, is_recalled):
+    pool = Pool()
+    ahead = pool.send(model="a", prompt_tokens=200_000)
+    turn = pool.send(model="b", prompt_tokens=100_000, hit_ratios={"i0": 0.98})
+    now = ahead.prediction.plan.seconds - 0.5
+    pool.scheduler.registry.records["i0"].backlog.used_tokens = 0
+    pool.scheduler.report_engine_load("i0", 2, now)
+    report = BatchReport(1, 8, True, True, True, max_adapters=max_adapters, adapters={"a", "b"}, waiting_adapters={"b"})
+    pool.scheduler.report_batch("i0", report, now)
+    assert list(pool.recalled) == [turn] * is_recalled
+
+
 def test_instance_that_only_waits_for_kv_counts_as_idle():
     pool = Pool()
     pool.send("i0", "i1").prefill_done(0.1)
