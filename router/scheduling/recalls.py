@@ -88,7 +88,7 @@ class Recalls:
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         # A prefilled stream would have sent a token if it ran.
-        flights.sort(key=lambda each: not (each.demand.streams and _is_unclaimed(each, now)))
+        flights.sort(key=lambda each: not (each.demand.streams and each.is_prefilled))
         # A decode request is sent during its prefill, and counts as waiting too.
         early = [each for each in known if each.host is not source and _is_prefilling(each, now)]
         num_left = source.batch.num_waiting - sum(each.demand.num_samples for each in early)

@@ -209,6 +209,16 @@ def test_cached_turn_stays_behind_a_prompt_that_ends_soon_unless_its_adapter_has
     assert list(pool.recalled) == [turn] * is_recalled
 
 
+def test_running_prompt_is_not_mistaken_for_an_earlier_handoff_whose_kv_has_just_become_ready():
+    pool = Pool(num_instances=3)
+    handoff = pool.send("i1", "i0", prompt_tokens=100_000, streams=True)
+    handoff.recall = None
+    pool.send(prompt_tokens=1000, streams=True)
+    handoff.prefill_done(3.9)
+    pool.report(4.0, 1)
+    assert not pool.recalled
+
+
 def test_instance_that_only_waits_for_kv_counts_as_idle():
     pool = Pool()
     pool.send("i0", "i1").prefill_done(0.1)
