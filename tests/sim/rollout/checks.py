@@ -13,6 +13,8 @@ from tests.sim.rollout import oracle, usefulness
 
 # How long a router may count the requests of one that has died.
 MIRROR_SECONDS = 8.0
+# A health check that has seen a pause can end this long after it.
+_CHECK_SECONDS = 0.5
 _MIN_SECONDS_BETWEEN_TRIES = 4.0
 _MIN_TOKENS_LEFT = 16
 
@@ -27,7 +29,7 @@ def check_request(world, history):
 def check_blame(world, url, method):
     """Judge a router that holds a failure against an instance. It may do so long after the fault, when the request ends."""
     instance = world.by_url.get(url)
-    if instance and instance.is_serving and instance.troubled_at < 0:
+    if instance and instance.is_serving and instance.troubled_at < 0 and world.now() > instance.resumed_at + _CHECK_SECONDS:
         world.report(f"healthy instance blamed: {instance.name}, by {method}")
 
 

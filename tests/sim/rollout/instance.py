@@ -54,6 +54,7 @@ class Instance:
         self.handoffs = Counter()
         self.left_at = math.inf
         self.died_at = math.inf
+        self.resumed_at = -math.inf
         self.crashed_by = ""
         self.changed_at = world.now() or -math.inf
         self.troubled_at = self.changed_at  # Its URL has refused connections until now.

@@ -148,6 +148,7 @@ class Operators:
         instance.change()
         await asyncio.sleep(event.seconds / 10)
         instance.scheduler.num_pauses -= 1
+        instance.resumed_at = self._world.now()
         weights = {"A": "B", "B": "C", "C": "A"}[instance.settings.weights]
         instance.change(weights=weights)
         instance.weights_name = weights
