@@ -22,8 +22,6 @@ _MAX_TARGET_QUEUE_SECONDS = 2.0
 MIN_RECALL_SECONDS = 1.0
 # Another router's request is seen up to this late. Each router would otherwise take its own for the one that runs.
 _MIRROR_SECONDS = 0.05
-# After this time, the requests that a report showed as waiting may have started.
-_FRESH_SECONDS = 0.1
 # The requests that one router prices after one report of an instance.
 _MAX_REQUESTS = 64
 # An engine names a waiting request up to two reports after its arrival. Until then, a wrong guess loses little output.
@@ -31,8 +29,6 @@ _UNNAMED_SECONDS = 5.0
 # A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls. Among younger
 # ones, the router cannot tell which already run.
 _MAX_SLOT_WAIT_SECONDS = 5.0
-# A wait for room lasts until responses of unknown lengths end, whereas the time of a prefill is known. So it counts this often.
-_ROOM_WAIT_FACTOR = 2.0
 
 
 class Recalls:
@@ -76,9 +72,7 @@ class Recalls:
                 num_priced += 1
                 target = self._choose_target(flight, idle, spare, later_seconds, now)
                 has_left = target is not None and flight.recall(target)
-            if has_left:
-                source.batch.num_waiting = max(0, source.batch.num_waiting - flight.num_sequences)
-            elif not flight.is_prefilled:
+            if not has_left and not flight.is_prefilled:
                 later_seconds += flight.queued_seconds
 
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
@@ -133,11 +127,6 @@ class Recalls:
         return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
 
 
-def list_freshly_queued(members: Sequence[Record], now: float) -> list[Record]:
-    """Return the instances that have just reported a queue."""
-    return [each for each in members if each.batch.num_waiting and now < each.batch.queued_at + _FRESH_SECONDS]
-
-
 def _get_arrival(flight: Flight) -> float:
     """Return since when a request's host could have worked on it."""
     if flight.is_prefilled:
@@ -189,7 +178,6 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     room_wait = here.room_wait
     if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
-    room_wait *= _ROOM_WAIT_FACTOR
     ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
     if _lacks_adapter_slot(flight):
         # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.

@@ -35,7 +35,7 @@ from kvferry.router.scheduling.policy import (
     Progress,
     Rng,
 )
-from kvferry.router.scheduling.recalls import Recalls, list_freshly_queued
+from kvferry.router.scheduling.recalls import Recalls
 from kvferry.router.scheduling.residency import Residency
 from kvferry.types import Role
 
@@ -173,7 +173,6 @@ class Scheduler:
         only_prefills = backlog.num_prefills > 0 and backlog.num_decodes + backlog.num_foreign == backlog.num_awaiting_prefill
         if report.max_size == math.inf and record.instance.role.decodes and (backlog.busy_until > now or only_prefills):
             report = report._replace(is_full=False)  # A queue behind a prefill says nothing about the size of the batch.
-        has_emptied = record.batch.num_running > 0 and not report.num_running
         record.batch.update(report, now)
         record.batch.foreign_adapters = set(report.adapters) - backlog.adapters.keys() if backlog.num_foreign else set()
         if report.is_full:  # Flights that wait for room hold no KV, which would look like sharing.
@@ -182,10 +181,7 @@ class Scheduler:
         if report.steps:
             learn_steps(self.get_profile(record.instance), backlog, report.steps, now)
         if record.duty and backlog.used_tokens is not None and (pool := self.pools.find(record)):
-            # Only a report may show that an instance is idle, and those with a queue may have reported just before it.
-            others = list_freshly_queued(pool.records, now) if has_emptied else []
-            for source in dict.fromkeys([record, *others]):
-                self._recalls.relieve(source, pool.records, now, may_stall=not self.has_tpot_objective)
+            self._recalls.relieve(record, pool.records, now, may_stall=not self.has_tpot_objective)
 
     def prune(self) -> None:
         """Forget the links and models of instances that have left."""

@@ -66,22 +66,6 @@ def test_busy_instance_fills_its_free_slots_only_with_requests_that_have_waited_
     assert len(pool.recalled) == num_recalled
 
 
-@pytest.mark.parametrize(("now", "is_recalled"), [(3.05, True), (3.5, False)])
-def test_instance_that_reports_an_empty_batch_takes_requests_at_once_unless_they_may_have_started(now, is_recalled):
-    pool = Pool()
-    pool.send().first_token(0.1)
-    waiting = pool.send()
-    pool.scheduler.registry.records["i1"].backlog.used_tokens = 0
-    pool.scheduler.report_engine_load("i1", 1, 1.0)  # Another router's request.
-    pool.scheduler.report_batch("i1", BatchReport(1, 1, has_worked=True), 1.0)
-    pool.report(3.0, 1)
-    assert not pool.recalled
-    pool.scheduler.report_engine_load("i1", 0, now)
-    pool.scheduler.report_batch("i1", BatchReport(0, 1, has_worked=True), now)
-    assert list(pool.recalled) == [waiting] * is_recalled
-    assert pool.scheduler.registry.records["i0"].batch.num_waiting == 1 - is_recalled
-
-
 def test_request_with_a_short_wait_leaves_a_slow_batch_for_an_idle_instance():
     pool = Pool()
     for _ in range(64):
