@@ -9,8 +9,8 @@ from typing import Any
 
 from simpy import Event
 
-from kvferry.router.scheduling.flight import Flight, Progress
-from kvferry.router.scheduling.moves import MOVE_SECONDS, Round
+from kvferry.router.scheduling.flight import MOVE_SECONDS, Flight, Progress
+from kvferry.router.scheduling.moves import Round
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.model.cluster import Cluster
 from kvferry.sim.model.engine import Job

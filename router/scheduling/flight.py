@@ -16,6 +16,8 @@ from kvferry.router.scheduling.training import Training
 
 __all__ = ["Flight", "Progress"]
 
+# The longest pause of a stream that moves. After that, its client gets what the source has generated meanwhile.
+MOVE_SECONDS = 4.0
 # A request whose prefill ends within this time always counts in full on its decode instance.
 _MIN_DISTANT_SECONDS = 1.0
 # Progress on a response that does not stream shows only at its end, or in a report, which may lag by this much.

@@ -15,8 +15,6 @@ from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.router.scheduling.shortlists import Shortlists
 
-# The longest pause of a stream. After that, its client gets what the source has generated meanwhile.
-MOVE_SECONDS = 4.0
 # The streams that one router tries to move off an instance between two of its reports. It also stops once as many stay.
 _MAX_MOVES = 8
 # Staying must cost this many times as much, so that no stream moves back and forth.

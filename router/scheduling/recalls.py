@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.flight import Flight, Progress
+from kvferry.router.scheduling.flight import MOVE_SECONDS, Flight, Progress
 from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.occupancy import count_adapters
 
@@ -59,7 +59,7 @@ class Recalls:
         for flight in waiting[-_MAX_REQUESTS:]:
             if not flight.is_prefilled and source.instance.name in flight.demand.find_evictions():
                 flight.revise_prefill(self._create_forecast(flight, now))
-        idle = [each for each in members if _is_idle(each, now)] if waiting else []
+        idle = [each for each in members if self._is_idle(each, now)] if waiting else []
         spare = []
         is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
         if waiting and may_stall and is_blocked:
@@ -75,17 +75,28 @@ class Recalls:
             if not has_left and not flight.is_prefilled:
                 later_seconds += flight.queued_seconds
 
+    def _is_idle(self, record: Record, now: float) -> bool:
+        """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
+        backlog = record.backlog
+        batch = record.batch
+        if backlog.num_prefills or not _is_usable(record, now):
+            return False
+        only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
+        num_moving_in = sum(_may_be_moving(each, now) for each in self._flights.get(record, ()))
+        has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill + num_moving_in
+        return only_loads or not has_responses
+
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
         known = self._flights.get(source, {})
         flights = [each for each in reversed(known) if each.host is source and _may_wait(each)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
-        # A prefilled stream would have sent a token if it ran.
-        flights.sort(key=lambda each: not (each.demand.streams and each.is_prefilled))
-        # A decode request is sent during its prefill, and counts as waiting too.
-        early = [each for each in known if each.host is not source and _is_prefilling(each, now)]
-        num_left = source.batch.num_waiting - sum(each.demand.num_samples for each in early)
+        flights.sort(key=lambda each: not _surely_waits(each))
+        # A decode request is usually sent during its prefill, and then counts as waiting too.
+        num_early = sum(each.demand.num_samples for each in known if each.host is not source and _is_prefilling(each, now))
+        num_sure = sum(each.num_sequences for each in flights if _surely_waits(each))
+        num_left = max(source.batch.num_waiting - num_early, min(source.batch.num_waiting, num_sure))
         if source.batch.predict_delay(now):  # An engine counts no arrivals during a step, such as one that compiles kernels.
             prompts = [each for each in flights if not each.is_prefilled]
             num_left = max(num_left, sum(each.num_sequences for each in prompts[:-1]))
@@ -118,7 +129,8 @@ class Recalls:
                 slower_tpot = forecast.assess(target).step / flight.tokens_per_event - tpot
                 if target not in idle:  # Its prefills would slow the response too.
                     slower_tpot = max(0.0, slower_tpot)
-                seconds[target] = _predict_going(target, forecast) + slower_tpot * forecast.response.num_tokens
+                going = _predict_going(target, forecast, is_first=self._is_idle(target, now))
+                seconds[target] = going + slower_tpot * forecast.response.num_tokens
         if may_return:  # Its sender has the whole prompt, and so is quicker than an idle instance unless it has a queue.
             sender = forecast.assess(flight.prefill)
             slower_tpot = max(0.0, sender.tpot - tpot)
@@ -142,12 +154,22 @@ def _may_wait(flight: Flight) -> bool:
     return flight.attempt_id in batch.waiting_attempts or batch.worked_at < _get_arrival(flight) + _UNNAMED_SECONDS
 
 
+def _surely_waits(flight: Flight) -> bool:
+    """A prefilled stream would have sent a token if it ran."""
+    return (flight.demand.streams and flight.is_prefilled) or flight.attempt_id in flight.host.batch.waiting_attempts
+
+
 def _estimate_queued_at(flight: Flight) -> float:
     """Return when a request took its place in its host's queue. A decode request is usually sent when its prefill starts."""
     queued_at = flight.times[Progress.DISPATCHED]
     if flight.is_prefilled:
         queued_at = max(queued_at, flight.times[Progress.PREFILL_DONE] - flight.prediction.plan.compute)
     return queued_at - _MIRROR_SECONDS if flight.is_mirrored else queued_at
+
+
+def _may_be_moving(flight: Flight, now: float) -> bool:
+    """The end of a move shows only in a stream's next token, so the time limit must decide for other responses."""
+    return bool(flight.demand.only) and now <= flight.times[Progress.DISPATCHED] + MOVE_SECONDS
 
 
 def _is_unclaimed(flight: Flight, now: float) -> bool:
@@ -191,10 +213,9 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     return compute + transfer + max(room_wait, ahead, overdue) + standstill
 
 
-def _predict_going(target: Record, forecast: Forecast) -> float:
+def _predict_going(target: Record, forecast: Forecast, *, is_first: bool) -> float:
     """Return the time to a request's first token on a target. The first to go there gets the room that others have booked."""
     plan = forecast.plan_prefill(target)
-    is_first = _is_idle(target, forecast.now)
     if is_first:
         plan = plan._replace(queue=0.0)
     elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and plan.compute > forecast.profile.brief_prefill_seconds:
@@ -209,12 +230,3 @@ def _is_usable(record: Record, now: float) -> bool:
 
 def _has_free_slot(record: Record, now: float) -> bool:
     return _is_usable(record, now) and record.batch.num_reported < record.batch.num_slots and not record.batch.num_waiting
-
-
-def _is_idle(record: Record, now: float) -> bool:
-    """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
-    backlog = record.backlog
-    batch = record.batch
-    only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
-    has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
-    return _is_usable(record, now) and not backlog.num_prefills and (only_loads or not has_responses)

@@ -203,6 +203,25 @@ def test_running_prompt_is_not_mistaken_for_an_earlier_handoff_whose_kv_has_just
     assert not pool.recalled
 
 
+def test_named_request_is_recalled_although_a_later_handoff_could_explain_the_queue():
+    pool = Pool(num_instances=3)
+    named = pool.send(streams=False)
+    named.attempt_id = "named"
+    pool.send("i1", "i0", prompt_tokens=200_000)
+    pool.report(4.0, 1, waiting_attempts={"named"})
+    assert list(pool.recalled) == [named]
+
+
+@pytest.mark.parametrize(("now", "streams", "is_recalled"), [(3.5, True, True), (3.5, False, True), (4.5, False, False)])
+def test_instance_that_only_awaits_a_move_counts_as_idle(now, streams, is_recalled):
+    pool = Pool()
+    pool.send().first_token(0.1)
+    waiting = pool.send(streams=True)
+    pool.scheduler.place_move(Demand("m", engine=VLLM, prompt_tokens=1000, streams=streams), "i1", 0.0, Random(0))
+    pool.report(now, 1)
+    assert list(pool.recalled) == [waiting] * is_recalled
+
+
 def test_instance_that_only_waits_for_kv_counts_as_idle():
     pool = Pool()
     pool.send("i0", "i1").prefill_done(0.1)

@@ -20,7 +20,8 @@ from kvferry.router.backends.proxy.resume.movable import Movable, has_media_url
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.request.move import Move
-from kvferry.router.scheduling.moves import MOVE_SECONDS, Round
+from kvferry.router.scheduling.flight import MOVE_SECONDS
+from kvferry.router.scheduling.moves import Round
 from kvferry.router.scheduling.scheduler import Scheduler
 
 # Between two moves of a round, the scheduler counts the first on its target.
