@@ -53,17 +53,18 @@ class Recalls:
         """Recall requests from ``source``, which has just reported its batch, to the idle ones of its pool's ``members``.
 
         If a recall ``may_stall`` other responses, those with free slots also take requests from a batch that is full or
-        stands still.
+        stands still. Those that only await moves take them from any queue.
         """
         waiting = self._list_waiting(source, now)
         for flight in waiting[-_MAX_REQUESTS:]:
             if not flight.is_prefilled and source.instance.name in flight.demand.find_evictions():
                 flight.revise_prefill(self._create_forecast(flight, now))
-        idle = [each for each in members if self._is_idle(each, now)] if waiting else []
+        idle = [each for each in members if _is_idle(each, now)] if waiting else []
         spare = []
         is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
-        if waiting and may_stall and is_blocked:
-            spare = [each for each in members if _has_free_slot(each, now) and each not in idle]
+        if waiting and may_stall:
+            spare = [each for each in members if is_blocked or self._only_awaits_moves(each, now)]
+            spare = [each for each in spare if _has_free_slot(each, now) and each not in idle]
         later_seconds = 0.0
         num_priced = 0
         for flight in waiting:
@@ -75,16 +76,10 @@ class Recalls:
             if not has_left and not flight.is_prefilled:
                 later_seconds += flight.queued_seconds
 
-    def _is_idle(self, record: Record, now: float) -> bool:
-        """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
-        backlog = record.backlog
-        batch = record.batch
-        if backlog.num_prefills or not _is_usable(record, now):
-            return False
-        only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
-        num_moving_in = sum(_may_be_moving(each, now) for each in self._flights.get(record, ()))
-        has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill + num_moving_in
-        return only_loads or not has_responses
+    def _only_awaits_moves(self, record: Record, now: float) -> bool:
+        """Return whether an instance's only responses are still on their way, which takes seconds if their source is slow."""
+        num_moving = sum(_may_be_moving(each, now) for each in self._flights.get(record, ()))
+        return record.load == num_moving and not record.backlog.num_foreign
 
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
@@ -129,8 +124,7 @@ class Recalls:
                 slower_tpot = forecast.assess(target).step / flight.tokens_per_event - tpot
                 if target not in idle:  # Its prefills would slow the response too.
                     slower_tpot = max(0.0, slower_tpot)
-                going = _predict_going(target, forecast, is_first=self._is_idle(target, now))
-                seconds[target] = going + slower_tpot * forecast.response.num_tokens
+                seconds[target] = _predict_going(target, forecast) + slower_tpot * forecast.response.num_tokens
         if may_return:  # Its sender has the whole prompt, and so is quicker than an idle instance unless it has a queue.
             sender = forecast.assess(flight.prefill)
             slower_tpot = max(0.0, sender.tpot - tpot)
@@ -213,9 +207,10 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     return compute + transfer + max(room_wait, ahead, overdue) + standstill
 
 
-def _predict_going(target: Record, forecast: Forecast, *, is_first: bool) -> float:
+def _predict_going(target: Record, forecast: Forecast) -> float:
     """Return the time to a request's first token on a target. The first to go there gets the room that others have booked."""
     plan = forecast.plan_prefill(target)
+    is_first = _is_idle(target, forecast.now)
     if is_first:
         plan = plan._replace(queue=0.0)
     elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and plan.compute > forecast.profile.brief_prefill_seconds:
@@ -230,3 +225,12 @@ def _is_usable(record: Record, now: float) -> bool:
 
 def _has_free_slot(record: Record, now: float) -> bool:
     return _is_usable(record, now) and record.batch.num_reported < record.batch.num_slots and not record.batch.num_waiting
+
+
+def _is_idle(record: Record, now: float) -> bool:
+    """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
+    backlog = record.backlog
+    batch = record.batch
+    only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
+    has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
+    return _is_usable(record, now) and not backlog.num_prefills and (only_loads or not has_responses)

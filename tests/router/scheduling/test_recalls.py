@@ -27,13 +27,14 @@ class Pool:
         flight.recall = partial(self._recall, flight)
         return flight
 
-    def report(self, now, num_waiting, *, has_worked=True, is_loading=False, **fields):
+    def report(self, now, num_waiting, *, max_size=1, has_worked=True, is_loading=False, **fields):
         self._now = now
         self.scheduler.registry.records["i0"].backlog.used_tokens = 0
         num_running = int(has_worked)
         is_full = num_waiting > 0 and not is_loading
         self.scheduler.report_engine_load("i0", num_running + num_waiting, now)
-        self.scheduler.report_batch("i0", BatchReport(num_running, 1, num_waiting > 0, is_full, has_worked, **fields), now)
+        report = BatchReport(num_running, max_size, num_waiting > 0, is_full, has_worked, **fields)
+        self.scheduler.report_batch("i0", report, now)
 
     def _recall(self, flight, target):
         self.recalled[flight] = self.scheduler.place_recalled(flight, Failures(), target, self._now, Random(0))
@@ -186,10 +187,7 @@ def test_cached_turn_stays_behind_a_prompt_that_ends_soon_unless_its_adapter_has
     ahead = pool.send(model="a", prompt_tokens=200_000)
     turn = pool.send(model="b", prompt_tokens=100_000, hit_ratios={"i0": 0.98})
     now = ahead.prediction.plan.seconds - 0.5
-    pool.scheduler.registry.records["i0"].backlog.used_tokens = 0
-    pool.scheduler.report_engine_load("i0", 2, now)
-    report = BatchReport(1, 8, True, True, True, max_adapters=max_adapters, adapters={"a", "b"}, waiting_adapters={"b"})
-    pool.scheduler.report_batch("i0", report, now)
+    pool.report(now, 1, max_size=8, max_adapters=max_adapters, adapters={"a", "b"}, waiting_adapters={"b"})
     assert list(pool.recalled) == [turn] * is_recalled
 
 
@@ -212,13 +210,13 @@ def test_named_request_is_recalled_although_a_later_handoff_could_explain_the_qu
     assert list(pool.recalled) == [named]
 
 
-@pytest.mark.parametrize(("now", "streams", "is_recalled"), [(3.5, True, True), (3.5, False, True), (4.5, False, False)])
-def test_instance_that_only_awaits_a_move_counts_as_idle(now, streams, is_recalled):
+@pytest.mark.parametrize(("moved_at", "now", "is_recalled"), [(18.0, 20.0, True), (10.0, 20.0, False), (2.0, 4.0, False)])
+def test_instance_that_only_awaits_a_move_takes_a_request_that_has_waited_long(moved_at, now, is_recalled):
     pool = Pool()
-    pool.send().first_token(0.1)
+    pool.send(prompt_tokens=500_000, streams=True)
     waiting = pool.send(streams=True)
-    pool.scheduler.place_move(Demand("m", engine=VLLM, prompt_tokens=1000, streams=streams), "i1", 0.0, Random(0))
-    pool.report(now, 1)
+    pool.scheduler.place_move(Demand("m", engine=VLLM, prompt_tokens=1000, streams=False), "i1", moved_at, Random(0))
+    pool.report(now, 1, max_size=8)
     assert list(pool.recalled) == [waiting] * is_recalled
 
 
