@@ -16,7 +16,7 @@ _MAX_PRICE_PER_TOKEN = 1.5
 # Prompts cost at least this, because no user notices a TTFT of a few steps.
 _MIN_PROMPT_COST = 3.0
 # Short responses suffer most from a stall, but soon end. So they raise its price to at most this multiple.
-_MAX_SHORT_FACTOR = 2.5
+_MAX_SHORT_FACTOR = 6.0
 # A limit above this is rarely reached, so it says nothing about the length.
 _MAX_TELLING_LIMIT = 1024
 _DEFAULT_TOKENS = 256.0

@@ -41,6 +41,12 @@ class PrefillLoad(NamedTuple):
     num_instances: int = 1
     num_idle: int = 0
     is_pooled: bool = False  # Some of them have the role both.
+    num_prefilling: int = 0
+
+    @property
+    def expected_share(self) -> float:
+        """The ``busy_share`` that a new response will meet. At the start of a burst, the recent one is much too low."""
+        return max(self.busy_share, self.num_prefilling / self.num_instances)
 
     @property
     def crowding(self) -> float:
@@ -53,7 +59,7 @@ def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) ->
 
     An instance that has no other response would get the prompts of its whole pool next.
     """
-    return busy_share + load.busy_share * (load.num_instances - 1) / (1 + num_others)
+    return busy_share + load.expected_share * (load.num_instances - 1) / (1 + num_others)
 
 
 def weigh_later_prompts(busy_share: float, load: PrefillLoad) -> float:
@@ -216,7 +222,8 @@ def _count_arrivals(forecast: Forecast, load: PrefillLoad) -> float:
     """Return how many prompts reach the pool while the response runs. A response of a few tokens usually meets none."""
     profile = forecast.profile
     seconds = forecast.response.num_tokens * profile.fixed_step_seconds / profile.tokens_per_step.value
-    return seconds * load.busy_share * load.num_instances / max(profile.prefill_seconds.value, profile.fixed_step_seconds)
+    work_seconds = seconds * load.expected_share * load.num_instances
+    return work_seconds / max(profile.prefill_seconds.value, profile.fixed_step_seconds)
 
 
 def _divide_capped(miss_cost: float, request_cost: float) -> float:

@@ -28,7 +28,8 @@ class Shortlists:
         self._busy = {each: each.backlog.get_utilization(forecast.now) for each in _sample(prefills, offset)}
         num_idle = sum(not (each.load or each.backlog.num_foreign) for each in self._busy)
         is_pooled = any(each.instance.role is Role.BOTH for each in self._busy)
-        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle, is_pooled)
+        num_prefilling = sum(each.backlog.busy_until > forecast.now for each in self._busy)
+        self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle, is_pooled, num_prefilling)
         health = forecast.network.health
         by_queue = sorted(self._busy, key=self._weigh_queue)
         by_batch = sorted(_sample(decodes, offset), key=self._weigh_batch)
