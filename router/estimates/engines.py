@@ -207,6 +207,7 @@ class Backlog:
     freed_at: float = -math.inf
     _typical_seconds: float = 0.0  # What ``_queued_seconds`` would be without the queue scale of each prefill's prediction.
     _correction: float = 1.0  # By how much the shared curve has grown while it had a queue.
+    _detached: list[tuple[float, float]] = field(default_factory=list)  # The predicted end and the time of each such prefill.
 
     def times_steps(self, now: float) -> bool:
         """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
@@ -300,7 +301,10 @@ class Backlog:
         self._typical_seconds -= seconds / slowdown
         if not is_complete:
             self._recent_seconds = max(0.0, self._recent_seconds - seconds)
-        restarted = max(now, self._foreign_until) + self._typical_seconds * self.get_queue_scale(now)
+        # Detached prefills that were queued behind this one have made no progress meanwhile.
+        detached_seconds = sum(min(length, end - now) for end, length in self._detached if end > now)
+        self._foreign_until = max(self._foreign_until, now + detached_seconds)
+        restarted = self._foreign_until + self._typical_seconds * self.get_queue_scale(now)
         if not self.num_prefills:
             self._correction = 1.0
         self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
@@ -322,10 +326,18 @@ class Backlog:
         self._queued_seconds -= seconds
         self._typical_seconds -= seconds / self.get_queue_scale(now)
         self._foreign_until = max(now, self._foreign_until) + seconds
+        self._detached = [(end, length) for end, length in self._detached if end > now]
+        self._detached.append((self.busy_until, seconds))
         self._update_activity(now)
 
     def cancel_detached(self, seconds: float, now: float) -> None:
         """Remove what is left of a detached prefill whose request has ended."""
+        seconds_left = seconds
+        while seconds_left > 0 and self._detached:  # The last ones end that much sooner, whichever request it was.
+            end, length = self._detached.pop()
+            if length > seconds_left:
+                self._detached.append((end - seconds_left, length - seconds_left))
+            seconds_left -= length
         seconds = min(seconds, self.get_foreign_seconds(now))
         self._foreign_until -= seconds
         self.busy_until -= seconds

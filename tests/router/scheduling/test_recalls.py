@@ -120,6 +120,18 @@ def test_aborted_request_that_does_not_stream_leaves_no_queue_behind():
     assert flights[0].prefill.backlog.busy_until == pytest.approx(1.0)
 
 
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_unstreamed_prompt_still_counts_after_the_streamed_one_ahead_has_ended(is_aborted):
+    pool = Pool()
+    ahead = pool.send(prompt_tokens=200_000, streams=True)
+    unstreamed = pool.send(prompt_tokens=100_000, streams=False)
+    now = ahead.queued_seconds
+    if is_aborted:
+        unstreamed.finish(now - 0.1)
+    ahead.first_token(now)
+    assert ahead.prefill.backlog.busy_until == pytest.approx(now if is_aborted else now + unstreamed.queued_seconds)
+
+
 def test_cached_turn_waits_until_that_costs_more_than_recomputing_it():
     pool = Pool()
     pool.send().first_token(0.1)
