@@ -47,6 +47,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
         pytest.param(701510, id="a stream fails over in a pool whose proxy drops headers"),
         pytest.param(980830, id="an instance without trails crashes during a stream that hides its reasoning"),
         pytest.param(991680, id="a pause ends during the health check that sees it"),
+        pytest.param(992398, id="an SGLang canary's receiver fails while its sender waits"),
         pytest.param(890638, id="a router stops as soon as its last request has ended"),
     ],
 )

@@ -66,10 +66,21 @@ async def _hand_off(prefill: Any, decode: ProxyMonitor, rank: int | None) -> lis
     """Return the results of two tokens. SGLang's prefill instance computes the first, and its decode instance the second."""
     body = _build_sglang_body(2) | {"bootstrap_host": prefill.bootstrap_host, "bootstrap_port": prefill.bootstrap_port}
     prefill_rank = 0 if len(prefill.rank_loads) > 1 else None
-    sending = _generate(prefill, body, prefill_rank)
-    receiving = _generate(decode, body | {"disagg_prefill_dp_rank": prefill_rank}, rank)
-    _, results = await asyncio.gather(sending, receiving, return_exceptions=True)
-    return [Result.UNKNOWN] * 2 if isinstance(results, BaseException) else results
+    sending = asyncio.create_task(_send(prefill, body, prefill_rank))
+    try:
+        results = await _generate(decode, body | {"disagg_prefill_dp_rank": prefill_rank}, rank)
+        await sending
+    except _FAILURES:
+        return [Result.UNKNOWN] * 2
+    finally:
+        sending.cancel()  # Without a receiver, the prefill would use up the time for trying the other instances.
+    return results
+
+
+async def _send(prefill: ProxyMonitor, body: Mapping[str, Any], rank: int | None) -> None:
+    """Run the prefill of a hand-off. The decode instance reports the result, or the failure."""
+    with contextlib.suppress(*_FAILURES):
+        await _generate(prefill, body, rank)
 
 
 def _build_sglang_body(num_outputs: int) -> dict[str, Any]:
