@@ -29,7 +29,8 @@ def check_request(world, history):
 def check_blame(world, url, method):
     """Judge a router that holds a failure against an instance. It may do so long after the fault, when the request ends."""
     instance = world.by_url.get(url)
-    if instance and instance.is_serving and instance.troubled_at < 0 and world.now() > instance.resumed_at + _CHECK_SECONDS:
+    now = world.now()
+    if instance and instance.is_serving and instance.troubled_at < 0 and not instance.was_paused(now - _CHECK_SECONDS, now):
         world.report(f"healthy instance blamed: {instance.name}, by {method}")
 
 
@@ -161,7 +162,7 @@ def _check_answer(history):
         return "cut answer: the stream has no end"
     if answer.is_aborted and not history.was_aborted:
         return "cut answer: it is aborted, but not by an operator"
-    if answer.is_complete and history.must_abort and not has_failed:  # A fault can destroy the only news of an abort.
+    if answer.is_complete and history.must_abort and not (has_failed or _may_miss_abort(history)):
         return "abort ignored: the request has run to its end"
     if len(answer.ids) > 1:
         return f"wrong event: the response has the IDs {sorted(answer.ids)}"
@@ -170,6 +171,15 @@ def _check_answer(history):
     if not (answer.is_complete or any(answer.deltas.values())):
         return None
     return oracle.find_deviation(history.request, answer, history.starts, history.updates, may_recompute=has_failed)
+
+
+def _may_miss_abort(history):
+    """Like a fault, a pause can hide an abort until a move has ended. One that is read after an exit looks like part of that."""
+    for old, new in pairwise(history.list_owners()):
+        is_read_late = history.request.pause_seconds and old.instance.died_at < new.opened_at
+        if is_read_late or old.instance.was_paused(old.closed_at, old.closed_at):
+            return True
+    return False
 
 
 def _check_error(history):

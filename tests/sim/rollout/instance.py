@@ -54,7 +54,7 @@ class Instance:
         self.handoffs = Counter()
         self.left_at = math.inf
         self.died_at = math.inf
-        self.resumed_at = -math.inf
+        self.pauses = []
         self.crashed_by = ""
         self.changed_at = world.now() or -math.inf
         self.troubled_at = self.changed_at  # Its URL has refused connections until now.
@@ -134,6 +134,9 @@ class Instance:
     def change(self, **changes):
         self.settings = replace(self.settings, **changes)
         self.changed_at = self._world.now()
+
+    def was_paused(self, since, until):
+        return any(start <= until and since <= end for start, end in self.pauses)
 
     def note_trouble(self):
         self.changed_at = self._world.now()

@@ -146,9 +146,10 @@ class Operators:
         """Switch between two steps, after a pause that keeps the requests. Return the new weights."""
         instance.scheduler.num_pauses += 1
         instance.change()
-        await asyncio.sleep(event.seconds / 10)
+        seconds = event.seconds / 10
+        instance.pauses.append((self._world.now(), self._world.now() + seconds))
+        await asyncio.sleep(seconds)
         instance.scheduler.num_pauses -= 1
-        instance.resumed_at = self._world.now()
         weights = {"A": "B", "B": "C", "C": "A"}[instance.settings.weights]
         instance.change(weights=weights)
         instance.weights_name = weights
