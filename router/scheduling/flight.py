@@ -46,6 +46,8 @@ class Flight:
         holds_prefill: Whether it counts as load on the prefill side.
         is_mirrored: Whether it belongs to another router.
         on_report: Called with the name and the numbers of each report that has an effect.
+        lag: How much later the next report of a mirrored flight arrives than its dispatch did. It is negative if the dispatch
+            was late. Its mirror sets this.
         queued_seconds: By how much its prefill lengthens its instance's queue.
         recall: Its owner may set this to a function that restarts the request on an instance, and returns whether it did.
         attempt_id: Its owner may set this to the ID by which the engine reports that the request waits.
@@ -67,6 +69,7 @@ class Flight:
     ) -> None:
         self.is_mirrored = is_mirrored
         self.on_report: Callable[..., None] = lambda *_: None
+        self.lag = 0.0
         self.recall: Callable[[Record], bool] | None = None
         self.attempt_id = ""
         self.has_left_standstill = False
@@ -84,6 +87,7 @@ class Flight:
         self.decode_hit_weight = forecast.weigh_decode_hit()
         self.prefill_hit_weight = self.demand.hit_weight
         self.times: dict[Progress, float] = {}
+        self._true_times: dict[Progress, float] = {}  # The same without the lag of each report.
         self.holds_prefill = not self.pair.is_aggregated
         self._profile = forecast.profile
         self._network = forecast.network
@@ -182,13 +186,15 @@ class Flight:
 
         With ``is_sending``, the request remains load on the prefill instance until :meth:`release_prefill`.
         """
+        age = now - self.times[Progress.DISPATCHED]
         if self.demand.needs_handoff:  # SGLang's prefill instance responds only after the transfer.
-            now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
+            now -= min(self.prediction.transfer, age / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
-            self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)
+            self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens, age)
             self._note_prefilled(now)
             features = self._training.learn_prompt(prompt_tokens, cached_tokens)
-            self._dequeue(features, now)
+            is_mistimed = abs(self.lag) > age / 2  # One timing near zero would outweigh hundreds of right ones.
+            self._dequeue(None if is_mistimed else features, now)
             self._training.note_batch(now)
             if self._transfer and Progress.FIRST_TOKEN not in self.times:
                 self._stream.start = now + self.prediction.transfer
@@ -233,7 +239,7 @@ class Flight:
         if self.pair.is_aggregated:
             self.prefill_done(now)
         if self._note(Progress.FIRST_TOKEN, now):
-            self.on_report("first_token")
+            self.on_report("first_token", now - self.times[Progress.DISPATCHED])
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
             self._training.has_queued |= self.decode.batch.num_waiting > 0
             stream = self._stream
@@ -253,7 +259,7 @@ class Flight:
         self.release_prefill(now)
         if now < self._detached_until:
             self.prefill.backlog.cancel_detached(min(self.queued_seconds, self._detached_until - now), now)
-        self.on_report("finish", output_tokens)
+        self.on_report("finish", output_tokens, now - self.times[Progress.DISPATCHED])
         for transfer in filter(None, (self._fetch, self._transfer)):
             self._network.close(transfer)
         if output_tokens > 0:
@@ -261,8 +267,9 @@ class Flight:
             self.decode.backlog.freed_at = now
         if output_tokens > 0 and not self.demand.aggregated:
             length = max(1.0, output_tokens / self.demand.num_samples)
-            prefilled_at = self.times.get(Progress.PREFILL_DONE)
-            self._training.learn_response(length, prefilled_at, self.times.get(Progress.FIRST_TOKEN), now)
+            prefilled_at = self._true_times.get(Progress.PREFILL_DONE)
+            first_token_at = self._true_times.get(Progress.FIRST_TOKEN)
+            self._training.learn_response(length, prefilled_at, first_token_at, now - self.lag)
         self.decode.backlog.streams.pop(self._stream, None)
         self._add_decode(-1)
         was_computed = output_tokens > 0 or Progress.PREFILL_DONE in self.times or Progress.FIRST_TOKEN in self.times
@@ -343,6 +350,7 @@ class Flight:
         if progress in self.times or Progress.FINISHED in self.times:
             return False
         self.times[progress] = now
+        self._true_times[progress] = now - self.lag
         self._observe(progress, self, now)
         return True
 

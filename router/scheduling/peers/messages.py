@@ -32,7 +32,8 @@ class Dispatch(Struct, omit_defaults=True):
 class Report(Struct, array_like=True):
     """Progress of a flight: the name of the ``Flight`` method that was called, and its arguments after the time.
 
-    An unknown count is -1.
+    An unknown count is -1. The reports that end a timed phase add the seconds since the dispatch, because a stall of the
+    directory delays some reports and puts others into one batch.
     """
 
     number: int

@@ -1,6 +1,8 @@
 """Routers that mirror each other's flights place requests as one router does."""
 
+import math
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import msgspec
@@ -111,6 +113,28 @@ def test_load_of_a_peer_router_is_dropped_after_a_lost_late_or_missing_update(fa
     routers.place(9)
     routers.deliver(9)
     assert routers.count_mirrored() == 1
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_stalls_of_the_directory_do_not_make_a_peers_requests_seem_faster(seed):
+    rng = Random(seed)
+    routers = Routers()
+    for number in range(12):
+        start = 10.0 * number
+        flight = routers.place(start)
+        reports = {0.3: flight.prefill_done, 0.4: flight.first_token, 0.6: partial(flight.finish, output_tokens=11)}
+        stalled_until = rng.choice([0.0, 0.299, 0.399, 0.599]) if number else 0.0
+        if stalled_until < 0.3:
+            routers.deliver(start + stalled_until)
+        for age, report in reports.items():
+            report(start + age)
+            next_age = min((each for each in reports if each > age), default=math.inf)
+            if stalled_until < next_age:
+                routers.deliver(start + max(age, stalled_until))
+    profile = routers.receiver.get_profile(flight.pair.decode)
+    assert profile.prefill.predict(*profile.describe_prefill(900, 900)) == pytest.approx(0.3, rel=0.05)
+    assert profile.handoff.predict(1, 900) == pytest.approx(0.1, rel=0.05)
+    assert profile.predict_step(1, 900) == pytest.approx(0.02, rel=0.05)
 
 
 def test_engine_load_reports_reveal_requests_that_a_peer_router_did_not_report():
