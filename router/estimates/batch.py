@@ -67,6 +67,7 @@ class Batch:
         waiting_adapters: Those that had only waiting requests in its last report.
         waiting_attempts: The IDs of the requests that its last report named as waiting.
         num_reported: The sequences in its last report. ``num_running`` ran, and ``num_waiting`` waited while it lacked room.
+        reported_at: When that report came.
     """
 
     num_slots: float = math.inf
@@ -86,12 +87,14 @@ class Batch:
     waiting_adapters: Collection[str] = ()
     report_due_at: float = math.inf
     waiting_attempts: Collection[str] = ()
+    reported_at: float = -math.inf
 
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
 
         How many requests fit into the cache depends on their lengths, so a measured limit fades unless a queue confirms it.
         """
+        self.reported_at = now
         if report.has_worked:
             self.worked_at = now
             self.expect_nothing()

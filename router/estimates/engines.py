@@ -274,6 +274,10 @@ class Backlog:
         """Return the prefill time that it received within about the last ``window`` seconds."""
         return self._recent_seconds * math.exp((self._recent_at - now) / window)
 
+    def has_prefill_since(self, since: float) -> bool:
+        """Return whether a prefill that it may still have was sent there at this time or later."""
+        return self._recent_at >= since and (self.num_prefills > 0 or self.busy_until > since)
+
     def get_utilization(self, now: float) -> float:
         """Return the fraction of the recent time for which it has received prefills, at most 1."""
         share = self._recent_seconds * math.exp((self._recent_at - now) / self._recent_window) / self._recent_window

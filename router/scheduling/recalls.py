@@ -228,9 +228,15 @@ def _has_free_slot(record: Record, now: float) -> bool:
 
 
 def _is_idle(record: Record, now: float) -> bool:
-    """Return whether a pooled instance has no work, except for responses whose KV is still elsewhere."""
+    """Return whether a pooled instance has no work, except for requests whose KV is still elsewhere."""
     backlog = record.backlog
+    has_work = backlog.num_prefills or backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
+    return _is_usable(record, now) and (not has_work or _only_loads(record))
+
+
+def _only_loads(record: Record) -> bool:
+    """Return whether all of an instance's requests waited for a hand-off or a stored prefix in its last report."""
     batch = record.batch
-    only_loads = batch.num_reported > 0 and not (batch.num_running or batch.num_waiting or backlog.busy_until > now)
-    has_responses = backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
-    return _is_usable(record, now) and not backlog.num_prefills and (only_loads or not has_responses)
+    if batch.num_running or batch.num_waiting or record.backlog.has_prefill_since(batch.reported_at):
+        return False
+    return batch.num_reported >= max(1, record.backlog.num_prefills)

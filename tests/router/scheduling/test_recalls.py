@@ -243,6 +243,19 @@ def test_instance_that_only_waits_for_kv_counts_as_idle():
     assert list(pool.recalled) == [waiting]
 
 
+@pytest.mark.parametrize(("reported_at", "num_reported", "is_recalled"), [(3.0, 2, True), (3.0, 1, False), (0.0, 2, False)])
+def test_instance_that_only_loads_stored_prefixes_is_idle_once_it_reports_them_all(reported_at, num_reported, is_recalled):
+    pool = Pool(tpot_objective=0.05)
+    pool.send().first_token(0.1)
+    waiting = pool.send()
+    for _ in range(2):
+        pool.send("i1", "i1", prompt_tokens=100_000)
+    pool.scheduler.report_engine_load("i1", num_reported, reported_at)
+    pool.scheduler.report_batch("i1", BatchReport(0, 256, has_queue=True), reported_at)
+    pool.report(4.0, 1)
+    assert list(pool.recalled) == [waiting] * is_recalled
+
+
 def test_wait_for_a_slot_is_not_learned_as_the_time_of_a_handoff():
     pool = Pool()
     handoff = pool.send("i1", "i0")
