@@ -159,25 +159,23 @@ class Suspicion:
     def request_trial(self, name: str, error: KvferryError) -> bool:
         """Return whether the request may go on, although the instance ``name`` has crashed before its first known step there.
 
-        It may if another request could be the cause, and the model can spare a second instance. Otherwise the crash must turn
-        out to be another request's second, or :meth:`check` raises ``error``.
+        It may if another request could be the cause, and the model can spare a second instance. Otherwise news from other
+        routers must show such a request, or one whose second crash it was, or :meth:`check` raises ``error``.
         """
         demand = self._position.demand
-        registry = self._registry
         if demand is None:
             return False
-        record = registry.records.get(name)
+        record = self._registry.records.get(name)
         if name not in self._visits or record is None:
             return True
         # The errors of other routers' requests may have arrived first, and those then no longer count as load.
         visit = self._visits[name]
         had_rivals = visit.had_rivals or record.last_chosen != visit.last_chosen
         has_rivals = had_rivals or _is_shared(record) or bool(self._trials.suspects)
-        ready = {*registry.list_ready(demand.model, demand.engine, 0), *registry.list_ready(demand.model, demand.engine, 1)}
-        others = ready - {name}
-        if has_rivals and len(others) > 1:
+        num_others = self._count_others(demand, name)
+        if has_rivals and num_others > 1:
             return True
-        if not others or self.is_suspect or self._machine.is_mid_stream or self._position.is_moving:
+        if not num_others or self.is_suspect or self._machine.is_mid_stream or self._position.is_moving:
             return False
         if self._crash_records.is_empty and not (self._trials.suspects or self._peers.has_any()):
             return False  # No request has had a first crash.
@@ -248,12 +246,28 @@ class Suspicion:
             self._unexplained = None
 
     async def _wait_for_culprit(self, visit: Visit, error: KvferryError) -> None:
-        """Return once any router has traced a visit's crash to another request. Raises ``error`` if none does in time."""
+        """Return once another request can explain a visit's crash. Raises ``error`` if no router reports one in time."""
         deadline = self._failed_at + _QUICK_CHECK_SECONDS + SHARING_SECONDS
         while not self._crash_records.find_culprits(visit.name, visit.started_at) - {self._key}:
+            if self._has_late_rival(visit):
+                return
             if self._clock.now() >= deadline:
                 raise error
             await asyncio.sleep(_POLL_SECONDS)
+
+    def _has_late_rival(self, visit: Visit) -> bool:
+        """Return whether a request that the directory has reported late allows a trial, as in :meth:`request_trial`."""
+        demand = self._position.demand
+        record = self._registry.records.get(visit.name)
+        if demand is None or record is None:
+            return False
+        return record.last_chosen != visit.last_chosen and self._count_others(demand, visit.name) > 1
+
+    def _count_others(self, demand: Demand, name: str) -> int:
+        """Return the number of a model's ready instances besides one."""
+        registry = self._registry
+        ready = {*registry.list_ready(demand.model, demand.engine, 0), *registry.list_ready(demand.model, demand.engine, 1)}
+        return len(ready - {name})
 
     async def _judge(self) -> None:
         await self._examine(_QUICK_CHECK_SECONDS)

@@ -115,6 +115,11 @@ class Scheduler:
         forecast = self._create_forecast(demand, choice.decode, now)
         return self._dispatch(choice, forecast, now, had_prefills=True, is_mirrored=True)
 
+    def note_chosen(self, record: Record) -> None:
+        """Record that a router has sent a request to an instance."""
+        self._num_chosen += 1
+        record.last_chosen = self._num_chosen
+
     def preview(self, demand: Demand, ahead: Collection[PrefillPlan], now: float, rng: Rng) -> tuple[PrefillPlan, bool] | None:
         """Return the prefill that the policy would choose after those ``ahead``, and whether it may fetch. Nothing is placed."""
         before = {plan.record: (plan.record.load, plan.record.backlog.busy_until) for plan in ahead}
@@ -237,9 +242,8 @@ class Scheduler:
     def _dispatch(
         self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool, is_mirrored: bool = False
     ) -> Flight:
-        self._num_chosen += 2
-        choice.prefill.last_chosen = self._num_chosen - 1
-        choice.decode.last_chosen = self._num_chosen
+        self.note_chosen(choice.prefill)
+        self.note_chosen(choice.decode)
         flight = Flight(
             forecast,
             choice.prediction or forecast.predict(_plan_prefill(choice, forecast), choice.decode),

@@ -56,6 +56,7 @@ class Mirror:
         if has_gap or is_late:
             _drop_flights(peer, now)
         if is_late:
+            self._note_choices(batch.dispatches)
             return
         dispatches = [*peer.unplaced.values(), *batch.dispatches]
         peer.unplaced.clear()
@@ -83,6 +84,13 @@ class Mirror:
                 _drop_flights(peer, now)
             if now - peer.received_at > _FORGOTTEN_SECONDS:
                 del self._peers[name]
+
+    def _note_choices(self, dispatches: Sequence[Dispatch]) -> None:
+        """A request that is too old to count as load can still explain the crash of its instance."""
+        for dispatch in dispatches:
+            for name in dispatch.prefill, dispatch.decode:
+                if record := self._scheduler.registry.records.get(name):
+                    self._scheduler.note_chosen(record)
 
 
 def _read_demand(dispatch: Dispatch) -> Demand:
