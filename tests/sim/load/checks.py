@@ -172,7 +172,8 @@ def _check_weights(world, model, requests):
     contested = [each for each in requests if each.client.tenant in tenants and since < each.dispatched_at < math.inf]
     last_dispatches = {}
     for each in sorted(contested, key=lambda each: each.dispatched_at):
-        last_dispatches[each.router, each.client.tenant] = each.dispatched_at
+        if each.sent_at <= since:  # A tenant's queue may have been empty before a later request.
+            last_dispatches[each.router, each.client.tenant] = each.dispatched_at
     if len(last_dispatches) < len(tenants) * len(world.routers):
         return
     contested = [each for each in contested if each.dispatched_at <= min(last_dispatches.values())]
