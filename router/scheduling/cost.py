@@ -16,6 +16,8 @@ from kvferry.router.scheduling.terms import Terms
 
 # A response that has run for a while is less likely to be a short one, so a stall costs it this part of what it did at first.
 STALL_WEIGHT = 0.33
+# With fixed roles, a TPOT objective already bars the stalls that would break it. The others then cost this part as much.
+_ALLOWED_STALL_WEIGHT = 0.5
 # A second of prefill costs later prompts one second, and this many more on an instance of a fixed role that is always busy.
 _BUSY_WEIGHT = 2.0
 # Under a TPOT objective, a young response bars all prompts from its instance. Mixing then costs this many times as much.
@@ -99,8 +101,11 @@ class Pricing:
         max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, load)
         self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
         self._exposure_price *= min(1.0, _count_arrivals(forecast, load)) * load.crowding
+        self._stall_weight = STALL_WEIGHT
         if has_objective:
             self._exposure_price *= _OBJECTIVE_WEIGHT
+        if has_objective and not load.is_pooled:
+            self._stall_weight *= _ALLOWED_STALL_WEIGHT
         self._streams: dict[Record, tuple[float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
 
@@ -179,7 +184,7 @@ class Pricing:
             outlook = forecast.assess(record)
             # Data-parallel ranks step together, so a prefill stalls them all. Those that prefill meanwhile share the blame.
             num_prefilling = 1 + (record.num_ranks - 1) * outlook.busy_share
-            stall = STALL_WEIGHT * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
+            stall = self._stall_weight * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
         compute_weight = 1 + weigh_later_prompts(backlog.get_utilization(forecast.now), self._load)
         copy = 0.0
         spreading = 0.0

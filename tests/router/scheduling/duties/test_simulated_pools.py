@@ -112,6 +112,14 @@ def test_fixed_roles_count_towards_the_needs_and_keep_their_meaning():
     assert duties == {"decode-0": None, **dict.fromkeys(("both-0", "both-1", "both-2"), Role.PREFILL)}
 
 
+def test_fixed_decode_instances_relieve_busy_prefill_instances_as_far_as_the_objective_allows():
+    routing = build_routing(CONFIG, "auto", 0)
+    outcomes = Simulation(build_cluster(CONFIG, 3, 2, 0), routing).run(generate(Chats(0, 1100, 250, 1), 38, 20))
+    summary = summarize(outcomes, routing.objectives)
+    assert summary.tpot_p99 < routing.objectives.tpot
+    assert summary.ttft_mean < 0.5
+
+
 def test_streams_move_off_an_instance_that_now_mostly_prefills():
     pool = Run(concatenate(generate(LONG_OUTPUTS, 3, 100), generate(LONG_PROMPTS, 4, 50)), num_pooled=5)
     assert pool.num_moves > 0
