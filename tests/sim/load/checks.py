@@ -176,7 +176,8 @@ def _check_weights(world, model, requests):
             last_dispatches[each.router, each.client.tenant] = each.dispatched_at
     if len(last_dispatches) < len(tenants) * len(world.routers):
         return
-    contested = [each for each in contested if each.dispatched_at <= min(last_dispatches.values())]
+    # In the same instant in which one tenant's queue empties, the other can take all the room that is left.
+    contested = [each for each in contested if each.dispatched_at < min(last_dispatches.values())]
     if len(contested) < _MIN_CONTESTED_REQUESTS:
         return
     world.totals["contests"] += 1
