@@ -116,7 +116,7 @@ class Recalls:
             return None
         forecast = self._create_forecast(flight, now)
         targets = [*idle, *filter(forecast.has_room, spare)]
-        staying = _predict_staying(flight, forecast, later_seconds)
+        staying = _predict_staying(flight, forecast, later_seconds, self._predict_transfer(flight, forecast))
         tpot = forecast.assess_member(flight.decode).tpot
         seconds = {}
         for target in targets:
@@ -131,6 +131,20 @@ class Recalls:
             seconds[flight.prefill] = sender.queue + sender.room_wait + slower_tpot * forecast.response.num_tokens
         best = min(seconds, key=seconds.__getitem__, default=None)
         return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
+
+    def _predict_transfer(self, flight: Flight, forecast: Forecast) -> float:
+        """Return the time of a request's hand-off. Until one has been reported, those that are overdue show a slow network."""
+        if not flight.holds_prefill or forecast.profile.kv_bytes_per_token.value:
+            return flight.prediction.transfer
+        receiver = flight.decode
+        seconds = forecast.guess_wire_seconds(flight.prefill, receiver)
+        if not _only_loads(receiver):
+            return seconds
+        for other in self._flights.get(receiver, ()):
+            if other.decode is receiver and _awaits_kv(other, forecast.now):
+                seconds_per_token = (forecast.now - other.times[Progress.PREFILL_DONE]) / other.num_tokens
+                seconds = max(seconds, seconds_per_token * forecast.count_sent(receiver))
+        return seconds
 
 
 def _get_arrival(flight: Flight) -> float:
@@ -170,6 +184,10 @@ def _is_unclaimed(flight: Flight, now: float) -> bool:
     return flight.is_prefilled and now > _get_arrival(flight) + MIN_RECALL_SECONDS
 
 
+def _awaits_kv(flight: Flight, now: float) -> bool:
+    return flight.demand.streams and Progress.FIRST_TOKEN not in flight.times and _is_unclaimed(flight, now)
+
+
 def _is_prefilling(flight: Flight, now: float) -> bool:
     plan = flight.prediction.plan
     return not flight.is_prefilled and plan.queue <= now - _get_arrival(flight) <= plan.seconds + MIN_RECALL_SECONDS
@@ -181,7 +199,7 @@ def _lacks_adapter_slot(flight: Flight) -> bool:
     return flight.demand.model in host.batch.waiting_adapters and count_adapters(host) > host.batch.max_adapters
 
 
-def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -> float:
+def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float, transfer: float) -> float:
     """Return the time to a waiting request's first token. The longer it is overdue, the longer it is likely to go on waiting."""
     here = forecast.assess_member(flight.host)
     waited = forecast.now - _get_arrival(flight)
@@ -201,9 +219,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     overdue = waited - flight.prediction.plan.queue
     if ahead < 0:  # The prompts ahead should have ended, so their prediction says nothing more.
         overdue = max(overdue, min(waited, -ahead), waited / 2)
-    transfer = flight.prediction.transfer
-    if flight.holds_prefill and not forecast.profile.kv_bytes_per_token.value:
-        transfer = forecast.guess_wire_seconds(flight.prefill, flight.decode)
+        overdue *= max(1.0, flight.host.backlog.get_slowdown(forecast.now))  # They are late because it has become slow.
     return compute + transfer + max(room_wait, ahead, overdue) + standstill
 
 
