@@ -55,11 +55,19 @@ def _list_waits(cluster: Cluster, outcomes: Sequence[Outcome]) -> Iterator[_Wait
     for name, engine in cluster.engines.items():
         for request, start, end in engine.waits:
             dispatches[request.number] = min(dispatches[request.number], start)
-            yield _Wait(by_number[request.number], start, end, first_tokens[request.number], f"in {name}")
+            since = _skip_surprise(cluster, engine, start, end)
+            yield _Wait(by_number[request.number], since, end, first_tokens[request.number], f"in {name}")
         for request, start, end in engine.pauses:
             yield _Wait(by_number[request.number], start, end, end, f"to go on in {name}")
     for number, outcome in by_number.items():
         yield _Wait(outcome, outcome.request.seconds, dispatches[number], first_tokens[number], "in the router")
+
+
+def _skip_surprise(cluster: Cluster, engine: Engine, start: float, end: float) -> float:
+    """Return from when a wait counts. If its instance becomes slow meanwhile, no router knows before a report of a slow step."""
+    step_seconds = engine.spec.time_step(0, 0, engine.spec.max_batched_tokens)
+    surprises = [each for each in cluster.spec.slowdowns if each.name == engine.name and start < each.starts_at < end]
+    return max((each.starts_at + each.factor * step_seconds + MIN_SECONDS for each in surprises), default=start)
 
 
 def _list_cases(cluster: Cluster, engine: Engine, start: float, end: float, waits: Sequence[_Wait]) -> Iterator[Idling]:
