@@ -95,6 +95,7 @@ class Suspicion:
         self._machine = machine
         self._position = position
         self._visits: dict[str, Visit] = {}  # The latest on each instance, unless it has failed.
+        self._silent_visits: dict[str, Visit] = {}  # The same on instances that did not respond when the request was sent.
         self._failed: list[Visit] = []
         self._failed_at = -math.inf
         self._has_relayed_crash = False
@@ -131,19 +132,24 @@ class Suspicion:
         self.excuse(name)
         record = self._registry.records.get(name)
         needs_check = self.is_suspect or (record is not None and not record.is_ready)
-        if self.subject is None or (needs_check and not await engine.check_alive(_CHECK_SECONDS)):
+        if self.subject is None:
             return
-        if self._failed:  # The instance has survived these, and one death must not count twice.
+        is_alive = await engine.check_alive(_CHECK_SECONDS) if needs_check else True
+        if is_alive is False:
+            return
+        if is_alive and self._failed:  # The instance has survived these, and one death must not count twice.
             self._failed = [each for each in self._failed if each.name != name or each.fate is Fate.DEAD]
         attempt = self._machine.attempt
         point = Point(attempt, _find_work(name, pair), self._count_streamed() if attempt > 1 else 0)
         has_rivals = record is not None and _is_shared(record)
         last_chosen = record.last_chosen if record else 0
-        self._visits[name] = Visit(name, engine, self._clock.now(), point, had_rivals=has_rivals, last_chosen=last_chosen)
+        visits = self._visits if is_alive else self._silent_visits
+        visits[name] = Visit(name, engine, self._clock.now(), point, had_rivals=has_rivals, last_chosen=last_chosen)
 
     def excuse(self, name: str) -> None:
         """Forget the latest call to an instance, because it has not arrived or the instance is shutting down."""
         self._visits.pop(name, None)
+        self._silent_visits.pop(name, None)
 
     def note_error_response(self, name: str) -> None:
         if visit := self._visits.get(name):
@@ -357,7 +363,7 @@ class Suspicion:
             await asyncio.sleep(min(SHARING_SECONDS, deadline - now()))
 
     def _fail_visit(self, name: str) -> None:
-        visit = self._visits.pop(name, None)
+        visit = self._visits.pop(name, None) or self._take_silent_visit(name)
         if visit is None or visit.engine.is_leaving or self.subject is None:
             return
         self._failed_at = self._clock.now()
@@ -367,6 +373,14 @@ class Suspicion:
         if self._samples and self not in self._samples.failed:
             self._samples.failed.append(self)
         self._trials.suspects.add(self)
+
+    def _take_silent_visit(self, name: str) -> Visit | None:
+        """Return the call to an instance that was silent, if it has worked again. Otherwise it was dying already."""
+        visit = self._silent_visits.pop(name, None)
+        if visit is None:
+            return None
+        has_worked = visit.engine.progressed_after > visit.started_at or self._count_streamed() > visit.point.num_tokens
+        return visit if has_worked else None
 
     async def _record(self, key: str, tenant: str) -> None:
         await self._examine(_QUICK_CHECK_SECONDS)
