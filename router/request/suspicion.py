@@ -158,7 +158,7 @@ class Suspicion:
     def note_reported_crash(self, name: str, *, is_relayed: bool = False) -> None:
         """Record that an instance has reported its crash. With ``is_relayed``, that report ends the client's stream."""
         self._has_relayed_crash |= is_relayed
-        if visit := self._visits.get(name):
+        if visit := self._visits.get(name) or self._silent_visits.get(name):
             visit.fate = Fate.DEAD
             self._fail_visit(name)
 
@@ -377,8 +377,8 @@ class Suspicion:
     def _take_silent_visit(self, name: str) -> Visit | None:
         """Return the call to an instance that was silent, if it has worked again. Otherwise it was dying already."""
         visit = self._silent_visits.pop(name, None)
-        if visit is None:
-            return None
+        if visit is None or visit.fate is Fate.DEAD:  # It has reported the crash itself, and so had recovered.
+            return visit
         has_worked = visit.engine.progressed_after > visit.started_at or self._count_streamed() > visit.point.num_tokens
         return visit if has_worked else None
 
