@@ -399,6 +399,9 @@ class ProxyAttempt(ABC, Generic[M]):
             headers[HITS_HEADER] = "1"
         client = self._monitors[name].client
         await self._run.suspicion.enter(name, self._monitors[name], self._pair)
+        if name == self._decode and name in self._backend.registry.withdrawn:  # That can happen during a long prefill.
+            self._run.suspicion.excuse(name)
+            raise StoppingError("the instance is withdrawn", where=Where(Stage.DECODE, name))
         sent_at = self._now()
         response = await client.open(self._call.path, headers, body, allowed=(500, 501, 503))
         if response.status < 400:
