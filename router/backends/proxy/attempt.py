@@ -60,6 +60,7 @@ class ProxyAttempt(ABC, Generic[M]):
         (self._prefill, self._decode) = pair.key
         self._feedback = request.run.position.feedback
         self._mover = backend.mover
+        self._registry = backend.registry
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
         self._recorder = request.recording.create_recorder()
@@ -399,7 +400,7 @@ class ProxyAttempt(ABC, Generic[M]):
             headers[HITS_HEADER] = "1"
         client = self._monitors[name].client
         await self._run.suspicion.enter(name, self._monitors[name], self._pair)
-        if name == self._decode and name in self._backend.registry.withdrawn:  # That can happen during a long prefill.
+        if name == self._decode and name in self._registry.withdrawn:  # That can happen during a long prefill.
             self._run.suspicion.excuse(name)
             raise StoppingError("the instance is withdrawn", where=Where(Stage.DECODE, name))
         sent_at = self._now()
