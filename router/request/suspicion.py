@@ -212,7 +212,7 @@ class Suspicion:
         # One instance of each attempt is enough, and a pair that is lost together must not count twice.
         visits = {each.point.attempt: each for each in self._failed if not each.has_error_response}
         working = next(filter(self._position.feedback.find_part, pair.key), "")
-        if visit := self._visits.get(working):
+        if visit := self._visits.get(working) or self._take_silent_visit(working):
             visits[visit.point.attempt] = visit
         with contextlib.suppress(ValueError):  # The buffer of the request may have been released.
             key = self._build_key(self.subject)
