@@ -242,10 +242,17 @@ class ProxyRequest(ABC, Generic[B]):
         """Choose how to record the request for a failover: by trail if its instance has kvferry's plug-in, otherwise by text."""
         call = self.call
         if pair.decode.can_resume:
-            obstacle = self._find_trail_obstacle()
-            return Recording(obstacle) if obstacle else TrailRecording(Trail(self._backend.ids.draw(16)))
+            return self._create_trail_recording()
         obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
-        return Recording(obstacle) if obstacle else TextRecording(call.body, self.dialect)
+        if not obstacle:
+            return TextRecording(call.body, self.dialect)
+        # A last resort may have started since its last check. If it lacks the plug-in, it ignores the request for a trail.
+        record = self._backend.registry.records.get(pair.decode.name)
+        return self._create_trail_recording() if record and not record.is_ready else Recording(obstacle)
+
+    def _create_trail_recording(self) -> Recording:
+        obstacle = self._find_trail_obstacle()
+        return Recording(obstacle) if obstacle else TrailRecording(Trail(self._backend.ids.draw(16)))
 
     def _find_trail_obstacle(self) -> str | None:
         return trails.find_obstacle(self.call.path, self.call.body)

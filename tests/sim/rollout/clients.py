@@ -10,8 +10,6 @@ from msgspec.json import decode
 from kvferry.errors import InternalError, KvferryError
 from tests.sim.rollout import checks
 
-_DISCOVERY_SECONDS = 3.0
-
 
 async def run_client(world, history):
     planned = history.request
@@ -91,27 +89,18 @@ def _read_events(world, history, events):
             _read_object(world, history, decode(event.removeprefix(b"data: ")))
 
 
-def _is_last_resort(world, attempt):
-    """Return whether a request went to a new instance for lack of any other, possibly before a router knew its features."""
-    others = [each for each in world.instances if each.decodes and each is not attempt.instance]
-    is_alone = not any(each.started_at <= attempt.opened_at < each.died_at for each in others)
-    is_new = attempt.instance.started_at > 0 and attempt.opened_at < attempt.instance.started_at + _DISCOVERY_SECONDS
-    return is_alone and is_new
-
-
-def _cannot_fail_over(world, history):
+def _cannot_fail_over(history):
     """Return whether a stream's instance records no trail, and its text does not suffice to continue it."""
     request = history.request
-    owner = history.list_owners()[-1]
-    instance = owner.instance
-    records_trail = instance.has_plugin and not instance.settings.drops_headers and not _is_last_resort(world, owner)
+    instance = history.list_owners()[-1].instance
+    records_trail = instance.has_plugin and not instance.settings.drops_headers
     return not records_trail and (request.num_samples > 1 or not request.includes_reasoning)
 
 
 def _read_object(world, history, body):
     answer = history.answer
     if "error" in body:
-        if answer.ids and _cannot_fail_over(world, history):  # Its client gets the crash as from a plain server.
+        if answer.ids and _cannot_fail_over(history):  # Its client gets the crash as from a plain server.
             history.error = InternalError(body["error"]["message"])
         else:
             world.report(f"wrong event: {history.request.name} gets the engine's {body}")

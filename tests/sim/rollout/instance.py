@@ -52,7 +52,6 @@ class Instance:
         self.is_terminating = False
         self.num_sidecar_losses = 0
         self.handoffs = Counter()
-        self.started_at = world.now()
         self.left_at = math.inf
         self.crashed_at = math.inf
         self.died_at = math.inf

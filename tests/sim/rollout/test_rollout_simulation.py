@@ -47,6 +47,8 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
         pytest.param(1100106, id="a fatal request's retry waits in a frozen engine, which recovers"),
         pytest.param(1102780, id="a frozen engine recovers, and reports the crash of a retry that does not stream"),
         pytest.param(1103244, id="a decode instance is withdrawn during its request's prefill"),
+        pytest.param(1101097, id="a stream with samples reaches a new instance before its first check"),
+        pytest.param(1107841, id="a stream with an image reaches a new instance before its first check"),
         pytest.param(701444, id="a query precedes its request's first decode attempt"),
         pytest.param(701510, id="a stream fails over in a pool whose proxy drops headers"),
         pytest.param(980830, id="an instance without trails crashes during a stream that hides its reasoning"),
