@@ -15,6 +15,8 @@ from tests.sim.rollout import oracle, usefulness
 MIRROR_SECONDS = 8.0
 # A health check that has seen a pause can end this long after it.
 _CHECK_SECONDS = 0.5
+# How long a router may take to tell an operator's abort from a shutdown.
+_CANARY_SECONDS = 2.0
 _MIN_SECONDS_BETWEEN_TRIES = 4.0
 _MIN_TOKENS_LEFT = 16
 
@@ -174,12 +176,22 @@ def _check_answer(history):
 
 
 def _may_miss_abort(history):
-    """Like a fault, a pause can hide an abort until a move has ended. One that is read after an exit looks like part of that."""
-    for old, new in pairwise(history.list_owners()):
-        is_read_late = history.request.pause_seconds and old.instance.died_at < new.opened_at
-        if is_read_late or old.instance.was_paused(old.closed_at, old.closed_at):
+    """Like a fault, a pause can hide an abort until a move has ended. One that is read near an exit looks like part of that."""
+    owners = history.list_owners()
+    for old, new in pairwise(owners):
+        is_read_near_exit = history.request.pause_seconds or old.instance.died_at < old.closed_at + _CANARY_SECONDS
+        if is_read_near_exit and old.instance.died_at < new.opened_at:
             return True
-    return False
+        if old.instance.was_paused(old.closed_at, old.closed_at):
+            return True
+    return any(_lacks_client_id(history, each) for each in owners)
+
+
+def _lacks_client_id(history, attempt):
+    """Without the plug-in, SGLang refuses an ID that it may still have. A second attempt on one instance thus has none."""
+    is_revisit = any(each.instance is attempt.instance and each.opened_at < attempt.opened_at for each in history.attempts)
+    shows_plugin = attempt.instance.has_proof and not attempt.instance.settings.drops_headers
+    return is_revisit and not shows_plugin and attempt.job.id != history.name
 
 
 def _check_error(history):
