@@ -215,11 +215,13 @@ size_t PromptIndex::add_prefixes(const Prompt& prompt, size_t index, uint64_t te
 }
 
 // Remembers a few long excerpts of a part, whose distance from its end survives earlier edits. Returns whether one behind the
-// first `num_shared` bytes was known. Tools are also known by their size, which stays the same if only their order changes.
+// first `num_shared` bytes was known. In a message, those bytes and the ones from the excerpt on must make up a third, because
+// many new messages have a fixed ending. Tools are also known by their size, which stays the same if only their order changes.
 bool PromptIndex::add_excerpts(std::string_view text, size_t index, uint64_t tenant, size_t num_shared) {
     bool is_known = false;
     auto add_key = [&](uint64_t key, size_t start) {
-        is_known |= start >= num_shared && find_number(key);
+        const bool is_mostly_new = index >= kFirstMessage && num_shared + text.size() - start < text.size() / 3;
+        is_known |= start >= num_shared && !is_mostly_new && find_number(key);
         set_number(key, index);
         journal_.insert(journal_.end(), {to_number_key(key), index});
     };

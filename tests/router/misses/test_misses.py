@@ -190,6 +190,27 @@ def test_cache_miss_from_a_timestamp_is_attributed_to_a_changed_system_prompt():
     assert causes == [Cause.NEW_CONTENT, Cause.SYSTEM_CHANGED]
 
 
+@pytest.mark.parametrize("path", [CHAT, TEXT])
+@pytest.mark.parametrize("num_tokens", [300, 1100, 1500, 4000])
+def test_new_text_before_a_fixed_ending_is_new_content_but_an_edit_anywhere_is_a_changed_message(path, num_tokens):
+    def find_causes(*texts):
+        instance = Instance()
+        for text in texts:
+            body = chat("", text) if path == CHAT else {"prompt": text}
+            misses = instance.dispatch(body, path)(num_tokens, 0)
+        return {each.cause for each in misses} - {Cause.BELOW_BLOCK}
+
+    ending = write(num_tokens * 3 // 10)
+    documents = [write(num_tokens * 7 // 10, seed) + ending for seed in range(2)]
+    assert find_causes(*documents) == {Cause.NEW_CONTENT}
+    original = documents[0]
+    new_start = write(num_tokens // 10)
+    assert find_causes(original, new_start + original[len(new_start) :]) == {Cause.MESSAGE_CHANGED}
+    for position in range(0, len(original) * 3 // 4, len(original) // 40):
+        edited = f"{original[:position]}12:00{original[position:]}"
+        assert Cause.MESSAGE_CHANGED in find_causes(original, edited), position
+
+
 def test_system_message_that_the_template_moves_to_the_start_is_a_system_changed_miss():
     instance = Instance()
     turns = [write(1800), write(60000)]
