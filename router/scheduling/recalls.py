@@ -92,12 +92,16 @@ class Recalls:
         num_early = sum(each.demand.num_samples for each in known if each.host is not source and _is_prefilling(each, now))
         num_sure = sum(each.num_sequences for each in flights if _surely_waits(each))
         num_left = max(source.batch.num_waiting - num_early, min(source.batch.num_waiting, num_sure))
+        prompts = [each for each in flights if not each.is_prefilled]
         if source.batch.predict_delay(now):  # An engine counts no arrivals during a step, such as one that compiles kernels.
-            prompts = [each for each in flights if not each.is_prefilled]
             num_left = max(num_left, sum(each.num_sequences for each in prompts[:-1]))
+        waits_for_prompt = 0 < source.batch.num_running < source.batch.num_slots
         waiting = []
         for flight in flights:
-            if num_left >= flight.num_sequences:
+            # The waiting requests may be unknown ones behind the earliest prompt, which is then being computed.
+            may_run = waits_for_prompt and flight in prompts[-1:] and not _surely_waits(flight)
+            num_unknown = source.backlog.num_foreign if may_run else 0
+            if num_left >= num_unknown + flight.num_sequences:
                 waiting.append(flight)
             num_left -= flight.num_sequences
         return waiting

@@ -89,6 +89,11 @@ def test_recall_discards_no_response_that_several_routers_sent_at_once():
     assert "VIOLATION" not in simulate("--seed=931303")
 
 
+@pytest.mark.parametrize("seed", [1011152, 1011184])
+def test_recall_discards_no_prefill_that_unknown_requests_wait_behind(seed):
+    assert "VIOLATION" not in simulate(f"--seed={seed}")
+
+
 def test_later_flood_does_not_take_the_headroom_of_an_earlier_one():
     assert "VIOLATION" not in simulate("--seed=600005")
 
