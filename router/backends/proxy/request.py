@@ -244,11 +244,13 @@ class ProxyRequest(ABC, Generic[B]):
         if pair.decode.can_resume:
             return self._create_trail_recording()
         obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
-        if not obstacle:
-            return TextRecording(call.body, self.dialect)
+        records = self._backend.registry.records
+        record = records.get(pair.decode.name)
         # A last resort may have started since its last check. If it lacks the plug-in, it ignores the request for a trail.
-        record = self._backend.registry.records.get(pair.decode.name)
-        return self._create_trail_recording() if record and not record.is_ready else Recording(obstacle)
+        is_last_resort = record is not None and not record.is_ready
+        if is_last_resort and (obstacle or any(each.instance.can_resume for each in records.values())):
+            return self._create_trail_recording()
+        return Recording(obstacle) if obstacle else TextRecording(call.body, self.dialect)
 
     def _create_trail_recording(self) -> Recording:
         obstacle = self._find_trail_obstacle()

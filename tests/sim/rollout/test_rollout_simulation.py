@@ -49,6 +49,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
         pytest.param(1103244, id="a decode instance is withdrawn during its request's prefill"),
         pytest.param(1101097, id="a stream with samples reaches a new instance before its first check"),
         pytest.param(1107841, id="a stream with an image reaches a new instance before its first check"),
+        pytest.param(1112965, id="a plain stream reaches a new instance before its first check, and its peers differ"),
         pytest.param(1108325, id="an abort names a request that an SGLang without the plug-in has got twice"),
         pytest.param(1108514, id="an instance exits just after it has aborted a request"),
         pytest.param(701444, id="a query precedes its request's first decode attempt"),
