@@ -51,7 +51,7 @@ class Flight:
         queued_seconds: By how much its prefill lengthens its instance's queue.
         recall: Its owner may set this to a function that restarts the request on an instance, and returns whether it did.
         attempt_id: Its owner may set this to the ID by which the engine reports that the request waits.
-        has_left_standstill: The request was recalled from an engine that stood still. It may be the cause, so it now stays.
+        stalled_origin: The instance from which the request was recalled, if that stood still. The request may be the cause.
         is_complete: It has finished with its whole response.
     """
 
@@ -72,7 +72,7 @@ class Flight:
         self.lag = 0.0
         self.recall: Callable[[Record], bool] | None = None
         self.attempt_id = ""
-        self.has_left_standstill = False
+        self.stalled_origin: Record | None = None
         self.is_complete = False
         self.demand = forecast.demand
         self.prediction = prediction
@@ -112,6 +112,10 @@ class Flight:
     @property
     def is_prefilled(self) -> bool:
         return Progress.PREFILL_DONE in self.times
+
+    @property
+    def has_left_standstill(self) -> bool:
+        return self.stalled_origin is not None
 
     @property
     def hides_output(self) -> bool:

@@ -69,7 +69,7 @@ class Recalls:
         num_priced = 0
         for flight in waiting:
             has_left = False
-            if flight.recall and not flight.has_left_standstill and num_priced < _MAX_REQUESTS:
+            if flight.recall and not _may_stall_engines(flight, now) and num_priced < _MAX_REQUESTS:
                 num_priced += 1
                 target = self._choose_target(flight, idle, spare, later_seconds, now)
                 has_left = target is not None and flight.recall(target)
@@ -164,6 +164,14 @@ def _may_wait(flight: Flight) -> bool:
         return True
     batch = flight.host.batch
     return flight.attempt_id in batch.waiting_attempts or batch.worked_at < _get_arrival(flight) + _UNNAMED_SECONDS
+
+
+def _may_stall_engines(flight: Flight, now: float) -> bool:
+    """A request that has left a standstill may be its cause, until both that engine and its new one are seen to work."""
+    origin = flight.stalled_origin
+    if origin is None:
+        return False
+    return origin.batch.worked_at <= flight.times[Progress.DISPATCHED] or flight.host.batch.predict_delay(now) > 0
 
 
 def _surely_waits(flight: Flight) -> bool:

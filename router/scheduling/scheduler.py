@@ -102,8 +102,8 @@ class Scheduler:
         if flight.is_prefilled and target is flight.prefill:
             demand = replace(demand, hit_ratios={**demand.hit_ratios, name: 1.0})
         successor = self.place(demand, replace(failures, excluded=failures.excluded | others), now, rng)
-        if successor:
-            successor.has_left_standstill = has_stood_still
+        if successor and has_stood_still:
+            successor.stalled_origin = flight.host
         return successor
 
     def adopt(self, demand: Demand, prefill: str, decode: str, now: float) -> Flight | None:

@@ -306,6 +306,18 @@ def test_engine_that_stands_still_keeps_only_its_first_request():
     assert all(each.has_left_standstill for each in pool.recalled.values())
 
 
+@pytest.mark.parametrize("origin_works", [False, True])
+@pytest.mark.parametrize("host_works", [False, True])
+def test_request_that_has_left_a_standstill_is_recalled_again_only_if_both_engines_work(origin_works, host_works):
+    pool = Pool()
+    pool.send()
+    waiting = pool.send()
+    waiting.stalled_origin = pool.scheduler.registry.records["i1"]
+    pool.scheduler.report_batch("i1", BatchReport(0, 1, has_worked=origin_works), 2.0)
+    pool.report(8.0, 1, has_worked=host_works)
+    assert (waiting in pool.recalled) == (origin_works and host_works)
+
+
 @pytest.mark.parametrize("is_loading", [False, True])
 def test_prefilled_request_returns_to_its_kv_unless_that_is_on_its_way(is_loading):
     pool = Pool()
