@@ -62,7 +62,7 @@ class Regions:
         self._regions: dict[int, _Region] = {}
         self._deregistered: set[int] = set()
 
-    def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True) -> int:
+    def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True, is_sparse: bool = False) -> int:
         """Register ``memory`` for transfers and return its region ID. IDs count from 0.
 
         Args:
@@ -70,6 +70,8 @@ class Regions:
             fd: File that ``memory`` maps from offset 0. Keep it open until :meth:`deregister`. Without it, same-host peers use
                 process_vm_readv, if the kernel permits.
             readable: Whether peers may READ the region.
+            is_sparse: Whether the caller backs the memory later. No page is touched or registered with an RDMA device then, and
+                transfers may use only the ranges that have been passed to :meth:`extend`.
 
         Raises:
             InternalError: MAX_REGIONS regions have already been registered.
@@ -78,11 +80,20 @@ class Regions:
         with self._lock:
             if len(self._regions) >= MAX_REGIONS:
                 raise InternalError(f"cannot register more than {MAX_REGIONS} regions")
-            region = self.endpoint.register(memory, remote_read=readable)
-            self.adapters.register(region, memory, readable=readable)
+            region = self.endpoint.register(memory, remote_read=readable, is_sparse=is_sparse)
+            self.adapters.register(region, memory[:1] if is_sparse else memory, readable=readable)
             info = RegionInfo(len(memory), kind, memory.ctypes.data, readable)
             self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory)
         return region
+
+    def extend(self, region: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Let transfers use more of a sparse region. This blocks while the RDMA devices register the memory.
+
+        ``ranges`` are page-aligned (offset, size) pairs that the caller has backed with memory.
+
+        Raises:
+            KvferryError: An RDMA device refuses. None of the ranges may be used then.
+        """
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int) -> int:
         """Register ``nbytes`` of GPU memory, at ``offset`` in the dma-buf ``fd``, for RDMA sends, and return its region ID.

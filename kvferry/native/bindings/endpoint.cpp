@@ -60,16 +60,17 @@ void bind_endpoint(nb::module_& m) {
         .def(nb::init<unsigned>(), "copy_threads"_a = 0)
         .def(
             "register",
-            [](PyEndpoint& self, Bytes memory, bool remote_read) {
+            [](PyEndpoint& self, Bytes memory, bool remote_read, bool is_sparse) {
                 uint32_t region;
                 {
                     ReleasedGil released;
+                    if (!is_sparse) prefault(memory.data(), memory.size());
                     region = self.endpoint.add_region(memory.data(), memory.size(), remote_read);
                 }
                 self.memories[region] = nb::cast(memory);
                 return region;
             },
-            "memory"_a.noconvert(), nb::kw_only(), "remote_read"_a = true)
+            "memory"_a.noconvert(), nb::kw_only(), "remote_read"_a = true, "is_sparse"_a = false)
         .def(
             "deregister",
             [](PyEndpoint& self, uint32_t region, double seconds) {

@@ -17,12 +17,14 @@
 
 namespace kvferry {
 
-uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
-    // Prefault on a best-effort basis. With scattered 4 KiB pages, faults during a transfer cost as much as the copies.
+void prefault(uint8_t* base, uint64_t size) {
     uint64_t page = static_cast<uint64_t>(sysconf(_SC_PAGESIZE));
-    uint64_t first = (reinterpret_cast<uint64_t>(base) + page - 1) / page * page,
-             last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
+    uint64_t first = (reinterpret_cast<uint64_t>(base) + page - 1) / page * page;
+    uint64_t last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
     if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_POPULATE_WRITE);
+}
+
+uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
     return insert({0, base, size, remote_read});
 }
 

@@ -28,6 +28,9 @@ struct Region {
     bool contains(uint64_t offset, uint64_t length) const { return offset <= size && length <= size - offset; }
 };
 
+// Faults in local memory, as far as the kernel can. With scattered 4 KiB pages, faults cost a transfer as much as its copies.
+void prefault(uint8_t* base, uint64_t size);
+
 // The registry of local regions. IDs are never reused.
 class Regions {
 public:

@@ -39,8 +39,11 @@ class Endpoint:
         self._next_link = 1
         self._closed = False
 
-    def register(self, memory: Bytes, *, remote_read: bool = True) -> int:
-        """Register a writable one-dimensional uint8 array and keep it alive. Return its region ID, counting from 0."""
+    def register(self, memory: Bytes, *, remote_read: bool = True, is_sparse: bool = False) -> int:
+        """Register a writable one-dimensional uint8 array and keep it alive. Return its region ID, counting from 0.
+
+        The native core faults in the pages unless ``is_sparse`` is set. The fallback never does.
+        """
         if memory.ndim != 1 or memory.dtype != np.uint8 or not memory.flags.c_contiguous or not memory.flags.writeable:
             raise ValueError("memory must be a contiguous, writable, one-dimensional uint8 array")
         with self._hub.lock:
