@@ -2,8 +2,10 @@
 
 The worker also receives a *doorbell*: a ring buffer and an eventfd through which it notifies the sidecar.
 
-All memory is reserved up front, so later writes cannot fail. The arena has no file name, so the kernel frees it when the last
-process closes it.
+Memory is reserved before it is used, so writes cannot fail. A staging pool's arena gets all of it up front. A store's arena is
+*sparse*: it has its full size from the start, but gets its memory range by range, and a range that has memory is *backed*.
+
+The arena has no file name, so the kernel frees it when the last process closes it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,9 @@ import socket
 import struct
 import tempfile
 import threading
+import time
+import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -39,7 +44,7 @@ from kvferry.errors import (
 from kvferry.kvstore import arena_locks
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
-from kvferry.kvstore.populating import fill_in_parallel, prefault
+from kvferry.kvstore.populating import choose_node, discard, fill_in_parallel, fill_queues, prefault
 
 __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena", "send_arena"]
 
@@ -56,6 +61,11 @@ _DESCRIPTORS = 3
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
 _CHUNK_BYTES = 64 << 20  # Threads allocate the arena in chunks of this size, and each chunk goes to one NUMA node.
 _MAX_BLOCKING_TOUCH_BYTES = 4 << 30
+# Prefaulting holds the address space's lock, for about a millisecond per MiB of new memory. A process that is serving therefore
+# does this much at a time, which is one transparent huge page.
+_SLICE_BYTES = 2 << 20
+_TOUCH_POLL_SECONDS = 0.05
+_MAX_TOUCH_POLL_SECONDS = 2.0
 _HINT = "Reduce --pool-bytes"
 
 # This lock makes threads create large arenas one at a time, so that each check of available memory accounts for the others.
@@ -79,6 +89,8 @@ class Arena:
         self.fd = fd
         self.size = size
         self.kind = kind
+        self._sparse_fd = -1  # In the sidecar, the descriptor whose locks mark the ranges that are not backed.
+        self.is_sparse = arena_locks.is_sparse(fd)
         try:
             self._map = mmap.mmap(fd, size)
         except OSError:
@@ -87,13 +99,29 @@ class Arena:
             raise
         self.array: npt.NDArray[np.uint8] = np.frombuffer(self._map, dtype=np.uint8)
 
+    @property
+    def page_bytes(self) -> int:
+        return max(mmap.PAGESIZE, os.fstatvfs(self.fd).f_bsize)
+
+    def is_backed(self, start: int, stop: int) -> bool:
+        """Return whether the sidecar has reserved memory for all bytes from ``start`` up to ``stop``. Thread-safe.
+
+        Only such a range may be pinned or prefaulted, because accessing any other would allocate memory that may not exist. For
+        a sparse arena, the result is False once it is closed or its sidecar has exited.
+        """
+        return not self.is_sparse or start >= stop or (self.fd >= 0 and arena_locks.is_backed(self.fd, start, stop - start))
+
     def touch(self) -> None:
         """Prefault the arena, with transparent huge pages if available, so that transfers incur no page faults.
 
         This saves a fifth of the CPU time for copying scattered 4 KiB pages. If it fails, pages are mapped on first use. All but
-        the first 4 GiB are done in the background.
+        the first 4 GiB are done in the background. A sparse arena is done entirely in the background, as it gets its memory.
         """
         self._advise_huge_pages()
+        if self.is_sparse:
+            with suppress(RuntimeError):
+                threading.Thread(target=_touch_backed, args=(weakref.ref(self),), name="kvferry-touch", daemon=True).start()
+            return
         array = self.array
         chunks = range(0, self.size, _CHUNK_BYTES)
         num_blocking = _MAX_BLOCKING_TOUCH_BYTES // _CHUNK_BYTES
@@ -108,6 +136,41 @@ class Arena:
             with suppress(RuntimeError):
                 threading.Thread(target=fill_in_parallel, args=(rest, touch_chunk), name="kvferry-touch", daemon=True).start()
 
+    def reserve(self, offsets: Sequence[range], nodes: Sequence[NumaNode], is_cancelled: Callable[[], bool]) -> None:
+        """Give memory to page-aligned ranges of a sparse arena, on the NUMA ``nodes``. This blocks, and uses half of the CPUs.
+
+        Raises OSError if the kernel has too little, or once ``is_cancelled`` returns True. The ranges then stay without memory.
+        """
+        page_bytes = self.page_bytes
+        slice_bytes = max(_SLICE_BYTES, page_bytes)
+        chunk_bytes = max(min(_CHUNK_BYTES, self.size // max(1, len(nodes))), page_bytes)
+        num_chunks = -(-self.size // chunk_bytes)
+        queues = [deque[range]() for _ in nodes or (None,)]
+        for each in offsets:
+            for part in _split(each, slice_bytes):
+                queues[choose_node(nodes, part.start // chunk_bytes, num_chunks)].append(part)
+
+        def allocate(part: range) -> None:
+            if is_cancelled():
+                raise OSError(errno.ECANCELED, os.strerror(errno.ECANCELED))
+            if page_bytes > _SLICE_BYTES:  # Zero a gigantic page without holding the address space's lock.
+                os.posix_fallocate(self.fd, part.start, len(part))
+            self._allocate_range(part.start, len(part))
+
+        try:
+            fill_queues(queues, allocate, nodes, len(os.sched_getaffinity(0)) // 2)
+        except OSError:
+            if not is_cancelled():
+                self._punch(offsets)
+            raise
+        for each in offsets:
+            arena_locks.mark_backed(self._sparse_fd, each.start, len(each))
+
+    def release(self, offsets: Sequence[range]) -> None:
+        """Free all memory of a sparse arena, whose backed ranges are ``offsets``. Nothing may be using it. This blocks."""
+        arena_locks.mark_unbacked(self._sparse_fd)
+        self._punch(offsets)
+
     def close(self) -> None:
         """Release the arena. The mapping remains until all outstanding array views are gone.
 
@@ -118,6 +181,9 @@ class Arena:
             return
         if self.kind is ArenaKind.ATTACHED:
             arena_locks.unlock(self.fd)
+        if self._sparse_fd >= 0:
+            os.close(self._sparse_fd)
+            self._sparse_fd = -1
         os.close(self.fd)
         self.fd = -1
         self.array = np.empty(0, dtype=np.uint8)
@@ -150,19 +216,64 @@ class Arena:
         def allocate_chunk(start: int) -> None:
             nonlocal done
             nbytes = min(chunk_bytes, self.size - start)
-            # Prefaulting allocates the pages in parallel and can use huge pages, but ignores failures. posix_fallocate then
-            # guarantees that all pages are reserved. On its own it would be slower, because it locks the whole file against the
-            # other threads, and it ignores MADV_HUGEPAGE.
-            prefault(self.array[start : start + nbytes])
-            os.posix_fallocate(self.fd, start, nbytes)
+            self._allocate_range(start, nbytes)
             with reporting:
                 done += nbytes
                 on_progress(done)
 
         fill_in_parallel(range(0, self.size, chunk_bytes), allocate_chunk, nodes)
 
+    def _allocate_range(self, start: int, nbytes: int) -> None:
+        # Prefaulting allocates the pages in parallel and can use huge pages, but ignores failures. posix_fallocate then
+        # guarantees that all pages are reserved. On its own it would be slower, because it locks the whole file against the
+        # other threads, and it ignores MADV_HUGEPAGE.
+        prefault(self.array[start : start + nbytes])
+        os.posix_fallocate(self.fd, start, nbytes)
 
-_Allocate = Callable[[Arena], None]
+    def _make_sparse(self) -> None:
+        self._advise_huge_pages()
+        self._sparse_fd = arena_locks.open_sparse(self.fd)
+        self.is_sparse = True
+
+    def _punch(self, offsets: Sequence[range]) -> None:
+        slice_bytes = max(_SLICE_BYTES, self.page_bytes)
+        for each in offsets:
+            for part in _split(each, slice_bytes):
+                discard(self.array[part.start : part.stop])
+
+
+def _touch_backed(reference: weakref.ref[Arena]) -> None:
+    """Prefault each range of a sparse arena once it is backed. This ends with the arena, which it does not keep alive."""
+    if (arena := reference()) is None:
+        return
+    pending = _split(range(arena.size), _CHUNK_BYTES)
+    seconds = _TOUCH_POLL_SECONDS
+    while arena is not None and arena.fd >= 0 and pending:
+        unbacked = [chunk for chunk in pending if not _touch_chunk(arena, chunk)]
+        seconds = _TOUCH_POLL_SECONDS if len(unbacked) < len(pending) else min(2 * seconds, _MAX_TOUCH_POLL_SECONDS)
+        pending = unbacked
+        del arena
+        time.sleep(seconds)
+        arena = reference()
+
+
+def _touch_chunk(arena: Arena, chunk: range) -> bool:
+    """Prefault a range and return True, or return False if it is not backed."""
+    if not arena.is_backed(chunk.start, chunk.stop):
+        return False
+    for part in _split(chunk, _SLICE_BYTES):
+        prefault(arena.array[part.start : part.stop])
+    return True
+
+
+def _split(offsets: range, nbytes: int) -> list[range]:
+    """Split a range at the multiples of ``nbytes``."""
+    starts = range(offsets.start - offsets.start % nbytes, offsets.stop, nbytes)
+    return [range(max(start, offsets.start), min(start + nbytes, offsets.stop)) for start in starts]
+
+
+_Allocate = Callable[[Arena], None] | None
+"""Reserves a new arena's memory. None makes it sparse."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,14 +312,27 @@ def create_arena(
         raise ConfigError(f"cannot create an arena of {pool_bytes} bytes", hint="Set --pool-bytes to a size such as 1GiB.")
     allocate = partial(Arena._allocate, nodes=nodes, on_progress=on_progress, max_chunk_bytes=max_chunk_bytes)
     with _creating if pool_bytes > _CHUNK_BYTES else nullcontext():
-        if arena_dir is not None:
-            return _create_file(_round_up(pool_bytes, _get_mount_page_size(arena_dir)), arena_dir, allocate)
-        huge = _try_huge(pool_bytes, allocate) if huge_pages else None
-        return huge or _create_memfd(_round_up(pool_bytes, mmap.PAGESIZE), allocate)
+        return _create(pool_bytes, arena_dir, allocate, huge_pages=huge_pages)
+
+
+def create_sparse_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
+    """Create an arena that has no memory until :meth:`Arena.reserve` is called. Raises the errors of :func:`create_arena`.
+
+    Huge pages are set aside by the kernel now, and only zeroed later.
+    """
+    return _create(pool_bytes, arena_dir, None, huge_pages=True)
+
+
+def _create(pool_bytes: int, arena_dir: Path | None, allocate: _Allocate, *, huge_pages: bool) -> Arena:
+    if arena_dir is not None:
+        return _create_file(_round_up(pool_bytes, _get_mount_page_size(arena_dir)), arena_dir, allocate)
+    huge = _try_huge(pool_bytes, allocate) if huge_pages else None
+    return huge or _create_memfd(_round_up(pool_bytes, mmap.PAGESIZE), allocate)
 
 
 def _create_memfd(size: int, allocate: _Allocate) -> Arena:
-    _require_memory(size)
+    if allocate:
+        _require_memory(size)
     try:
         fd = create_memfd("kvferry-arena")
     except OSError as error:
@@ -319,10 +443,10 @@ def _create_file(size: int, directory: Path, allocate: _Allocate) -> Arena:
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     free = stats.f_bavail * stats.f_frsize
     # A mount without the size= option reports f_blocks == 0. It has no size limit, so its free space is not checked.
-    if stats.f_blocks and size > free:
+    if allocate and stats.f_blocks and size > free:
         raise _mount_too_small(size, directory, f"{_format_size(free)} are free on that mount")
     is_unlimited_tmpfs = not stats.f_blocks and stats.f_bsize == mmap.PAGESIZE
-    if is_unlimited_tmpfs or directory.resolve().is_relative_to(_SHM):
+    if allocate and (is_unlimited_tmpfs or directory.resolve().is_relative_to(_SHM)):
         _require_memory(size)
     try:
         fd = _create_unnamed_file(directory)
@@ -360,7 +484,7 @@ def _reserve(fd: int, size: int, kind: ArenaKind, allocate: _Allocate) -> Arena:
     except OSError as error:
         raise _out_of_memory(size, error.strerror or str(error)) from error
     try:
-        allocate(arena)
+        (allocate or Arena._make_sparse)(arena)
         if kind is not ArenaKind.FILE:
             seal_size(fd)
     except OSError as error:

@@ -9,6 +9,9 @@ the offset that identifies its engine. Workers of earlier kvferry releases skip 
 
 An engine that allocates its own blocks may write anywhere in the arena. It therefore also locks an offset derived from its PID,
 so that a restarted engine can check that the previous process no longer uses the arena.
+
+A store's arena is a sparse file that takes its memory in the background. The sidecar locks one offset for each byte that has no
+memory yet, so that workers can tell which ranges they may pin or prefault.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ _PROCESS_NUMBERS = range(1 << 46, 1 << 47)
 # that process. The offset is derived from its PID plus this random number, because processes in different PID namespaces can have
 # the same PID.
 _SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)
+# The sidecar locks this offset for as long as it serves a sparse arena. The following offsets stand for the arena's bytes.
+_SPARSE = 3 << 46
 _FLOCK = struct.Struct("hhqqi4x")  # The fields of ``struct flock``: type, whence, start, length and pid.
 
 
@@ -84,6 +89,43 @@ def unlock(fd: int) -> None:
     """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_UNLCK, 0, 0)
+
+
+def open_sparse(fd: int) -> int:
+    """Mark the arena as sparse and without any memory, until the returned descriptor is closed. Raises OSError."""
+    opened = open_locked(fd, _SPARSE)
+    try:
+        mark_unbacked(opened)
+    except OSError:
+        os.close(opened)
+        raise
+    return opened
+
+
+def mark_unbacked(sparse_fd: int) -> None:
+    """Mark the whole arena as having no memory. ``sparse_fd`` is the result of :func:`open_sparse`."""
+    _set_lock(sparse_fd, fcntl.F_RDLCK, _SPARSE, FIRST_UNCLAIMED - _SPARSE)
+
+
+def mark_backed(sparse_fd: int, offset: int, nbytes: int) -> None:
+    _set_lock(sparse_fd, fcntl.F_UNLCK, _SPARSE + 1 + offset, nbytes)
+
+
+def is_sparse(fd: int) -> bool:
+    """Return whether a sidecar that is still running serves this arena as a sparse one."""
+    try:
+        return is_locked(fd, _SPARSE)
+    except OSError:
+        return False
+
+
+def is_backed(fd: int, offset: int, nbytes: int) -> bool:
+    """Return whether a range of a sparse arena has memory. The result is False once its sidecar has exited."""
+    try:
+        # The sidecar's locks vanish with it, so check afterwards that it is still there.
+        return not is_locked(fd, _SPARSE + 1 + offset, nbytes) and is_sparse(fd)
+    except OSError:
+        return False
 
 
 def _set_lock(fd: int, kind: int, start: int, length: int) -> None:

@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -19,6 +20,8 @@ from kvferry.kvstore.numa import NodeParts, NumaNode, prefer_node
 __all__ = ["fill_in_parallel", "prefault"]
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _MADV_POPULATE_WRITE = 23  # From linux/mman.h (Linux 5.14). Python's mmap module lacks the constant.
 _MAX_THREADS = 16
@@ -33,6 +36,12 @@ def prefault(memory: npt.NDArray[np.uint8]) -> None:
         log.debug("cannot prefault %d bytes: %s", memory.nbytes, os.strerror(ctypes.get_errno()))
 
 
+def discard(memory: npt.NDArray[np.uint8]) -> None:
+    """Free the pages of a page-aligned part of a shared mapping, in all processes that map them."""
+    if _madvise(memory.ctypes.data, memory.nbytes, mmap.MADV_REMOVE):
+        log.debug("cannot free %d bytes: %s", memory.nbytes, os.strerror(ctypes.get_errno()))
+
+
 def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: Sequence[NumaNode] = ()) -> None:
     """Call ``fill`` with each of ``chunks``, on threads that allocate their pages on the NUMA ``nodes``.
 
@@ -40,14 +49,25 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
 
     The first OSError stops all threads, and is raised once they have ended.
     """
-    places = nodes or (None,)
-    queues = [deque[int]() for _ in places]
+    queues = [deque[int]() for _ in nodes or (None,)]
     for number, chunk in enumerate(chunks):
-        part = int((number + 0.5) * len(places) / len(chunks))
-        queues[part if isinstance(nodes, NodeParts) else number % len(places)].append(chunk)
+        queues[choose_node(nodes, number, len(chunks))].append(chunk)
+    fill_queues(queues, fill, nodes, len(os.sched_getaffinity(0)))
+
+
+def choose_node(nodes: Sequence[NumaNode], number: int, num_chunks: int) -> int:
+    """Return the index in ``nodes`` for chunk ``number`` of an arena, or 0 if there are none."""
+    if isinstance(nodes, NodeParts):
+        return int((number + 0.5) * len(nodes) / num_chunks)
+    return number % max(1, len(nodes))
+
+
+def fill_queues(queues: Sequence[deque[T]], fill: Callable[[T], None], nodes: Sequence[NumaNode], max_threads: int) -> None:
+    """Do the work of :func:`fill_in_parallel`, with one queue of chunks for each of ``nodes``, or a single one without any."""
+    places = nodes or (None,)
     errors: list[OSError] = []
 
-    def drain(queue: deque[int]) -> None:
+    def drain(queue: deque[T]) -> None:
         while not errors:
             try:
                 chunk = queue.popleft()
@@ -66,7 +86,7 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
             prefer_node(node)
         drain(queues[index])
 
-    num_threads = max(len(places), min(len(chunks), _MAX_THREADS, len(os.sched_getaffinity(0))))
+    num_threads = max(len(places), min(sum(map(len, queues)), _MAX_THREADS, max_threads))
     threads = []
     try:
         with suppress(RuntimeError):  # If no more threads can be started, the calling thread fills the remaining chunks.
