@@ -52,6 +52,9 @@ class Policy(ABC):
     def __len__(self) -> int:
         """Return the number of evictable blocks."""
 
+    def resize(self, num_blocks: int) -> None:  # noqa: B027 - optional
+        """Receive the number of usable blocks, at the pool's start and whenever more of its blocks have got memory."""
+
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
         """Receive the current time, which the pool reports before it removes or evicts blocks."""
 

@@ -89,6 +89,12 @@ class S3Fifo(Policy):
     def __len__(self) -> int:
         return self._table.num_evictable if self._table else len(self._small) + len(self._main)
 
+    def resize(self, num_blocks: int) -> None:
+        self._max_small = int(num_blocks * _SMALL_FRACTION)
+        self._max_ghosts = num_blocks
+        if self._table:
+            self._table.use_s3fifo(self._max_small, self._max_ghosts)
+
     def delegate(self, table: Table) -> None:
         super().delegate(table)
         table.use_s3fifo(self._max_small, self._max_ghosts)

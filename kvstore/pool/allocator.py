@@ -25,7 +25,7 @@ from types import MappingProxyType
 
 from kvferry.common.protocol.block_tables import to_mask
 from kvferry.control import Acquired
-from kvferry.errors import OutOfBlocksError, ProtocolError
+from kvferry.errors import InternalError, OutOfBlocksError, ProtocolError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import Policy
@@ -63,9 +63,20 @@ _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
 class BlockPool:
     """Allocates, shares and caches the blocks of one arena. A method that raises leaves the pool unchanged."""
 
-    def __init__(self, blocks: int, policy: Policy | None = None, quotas: Mapping[Namespace, int] = MappingProxyType({})) -> None:
-        """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
-        self._size = blocks
+    def __init__(
+        self,
+        blocks: int,
+        policy: Policy | None = None,
+        quotas: Mapping[Namespace, int] = MappingProxyType({}),
+        *,
+        num_usable: int | None = None,
+    ) -> None:
+        """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace.
+
+        With ``num_usable``, the pool has only its first blocks, that many, until :meth:`grow` adds more.
+        """
+        self._capacity = blocks
+        self._size = 0
         self._holds: dict[OwnerId, Hold] = {}
         # The blocks that each request has reserved with claim(), as (block IDs, deadline, start time, bit mask of the IDs). To
         # save time, the blocks themselves are marked as reserved only when their state is read. Most reservations end before
@@ -73,7 +84,8 @@ class BlockPool:
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
         # Bit i is set if claim() has reserved block i, but the per-block state, which is updated lazily, does not show that yet.
         self._claimed = 0
-        self._spare = min(int(blocks * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
+        self._spare = 0
+        self._num_held_back: int | None = None  # The largest argument of spare_for_copies().
         self.policy = S3Fifo(blocks) if policy is None else policy
         # Use the native core only for the built-in policies themselves. It would bypass whatever a subclass overrides.
         is_native = native_pool.IS_AVAILABLE and "delegate" in vars(type(self.policy))
@@ -84,6 +96,17 @@ class BlockPool:
         # The latest time that a caller has passed in. Methods without a time argument, such as release(), use it as the current
         # time.
         self._now = 0.0
+        self._resize(blocks if num_usable is None else num_usable)
+
+    @property
+    def num_usable(self) -> int:
+        """The number of blocks that have memory, from block 0 on. All counts, limits and listings describe only these."""
+        return self._size
+
+    def grow(self, num_usable: int) -> None:
+        """Make the first ``num_usable`` blocks usable, if they are not yet. Raises InternalError if the pool has fewer."""
+        if num_usable > self._size:
+            self._resize(num_usable)
 
     def counts(self) -> PoolCounts:
         """Return the number of blocks in each state. O(1)."""
@@ -93,7 +116,7 @@ class BlockPool:
 
     @property
     def usable(self) -> int:
-        """The pool's size in blocks, minus the hard-pinned blocks, which can never be evicted."""
+        """:attr:`num_usable` minus the hard-pinned blocks, which can never be evicted."""
         return self._size - self._table.count_kept()
 
     @property
@@ -134,7 +157,7 @@ class BlockPool:
 
     @property
     def slots(self) -> Sequence[Block]:
-        """A live, read-only view of all blocks' metadata, by block ID.
+        """A live, read-only view of the usable blocks' metadata, by block ID.
 
         Blocks that the engine allocates itself and reserves with :meth:`claim` are an exception: they are recorded lazily, and
         may appear free until this property is read again.
@@ -328,6 +351,7 @@ class BlockPool:
         Set ``num_held_back`` if a block's copy starts only after that many newer blocks have been stored (write-back caching).
         Blocks then stay protected for longer, to cover that delay.
         """
+        self._num_held_back = max(self._num_held_back or 0, num_held_back)
         self.policy.spare_latest(num_held_back + int((self._size - num_held_back) * _COPY_WINDOW_FRACTION))
 
     def count_lookup(self, keys: Sequence[BlockKey]) -> None:
@@ -668,6 +692,16 @@ class BlockPool:
         if len(timed) != len(self._deadlines) or any(self._deadlines.get(owner) is None for owner in timed):
             raise AssertionError("exactly the TIMED holds must have deadlines")
 
+    def _resize(self, num_usable: int) -> None:
+        if not 0 <= num_usable <= self._capacity:
+            raise InternalError(f"cannot use {num_usable} blocks", why=f"the pool has {self._capacity}")
+        self._size = num_usable
+        self._spare = min(int(num_usable * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
+        self._table.grow(num_usable)
+        self.policy.resize(num_usable)
+        if self._num_held_back is not None:
+            self.spare_for_copies(self._num_held_back)
+
     def _find_prefix(self, owner: OwnerId, keys: Sequence[BlockKey], now: float) -> Sequence[BlockId]:
         """Return the blocks of the longest cached prefix of ``keys``, after evicting blocks that have expired by ``now``.
 
@@ -690,11 +724,17 @@ class BlockPool:
 
     def _require_free(self, owner: OwnerId, needed: int, total: int) -> None:
         free = self.available
+        if total > self._capacity:
+            raise OutOfBlocksError(
+                f"{owner} needs {total} blocks",
+                why=f"the whole pool has {self._capacity}, so it can never fit",
+                hint="Give the sidecar a larger --pool-bytes, or shorten the request.",
+            )
         if total > self._size:
             raise OutOfBlocksError(
                 f"{owner} needs {total} blocks",
-                why=f"the whole pool has {self._size}, so it can never fit",
-                hint="Give the sidecar a larger --pool-bytes, or shorten the request.",
+                why=f"only {self._size} of the pool's {self._capacity} have memory",
+                hint="Retry once the store has grown. If it has stopped growing, the sidecar's log says why.",
             )
         if needed > free:
             raise OutOfBlocksError(

@@ -81,6 +81,11 @@ class Cache:
         """Number of cached blocks that are protected from eviction, by a pin or because a request asked to keep them."""
         return len(self) - len(self._policy)
 
+    def resize(self, num_blocks: int) -> None:
+        """Derive the limits and predictions from ``num_blocks`` usable blocks, which are at most those given at the start."""
+        self._size = num_blocks
+        self.predictor.resize(num_blocks)
+
     def get(self, key: BlockKey) -> Block | None:
         """Return the block stored under ``key``, or None."""
         return self._stored.get(key)

@@ -52,6 +52,12 @@ class FreeRuns:
         except IndexError:
             return False
 
+    def grow(self, size: int) -> None:
+        """Extend the block IDs to ``range(size)``. The new blocks are free."""
+        added = range(len(self._is_free) - 1, size)
+        self._is_free += _USED * len(added)
+        self.add(cast("Collection[BlockId]", added))
+
     def add(self, blocks: Collection[BlockId]) -> None:
         """Free allocated blocks and merge them with adjacent runs."""
         if not self._is_indexed:

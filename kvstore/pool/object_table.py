@@ -18,16 +18,23 @@ from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
 
 
 class ObjectTable(BlockTable):
-    """A block table that keeps a Python object for each block, at about 1 KB each."""
+    """A block table that keeps a Python object for each block, at about 1 KB each. It has none until it grows."""
 
     def __init__(self, num_blocks: int, policy: Policy) -> None:
-        self.slots = [Block(BlockId(block)) for block in range(num_blocks)]
-        self._counts: Counter[BlockState] = Counter({BlockState.FREE: num_blocks})
-        self._empty = FreeRuns(num_blocks)
+        self.slots: list[Block] = []
+        self._counts: Counter[BlockState] = Counter()
+        self._empty = FreeRuns(0)
         self._cache = Cache(num_blocks, policy)
         self.predictor = self._cache.predictor
         self.tree = self._cache.tree
         self.pinned = self._cache.pinned
+
+    def grow(self, num_usable: int) -> None:
+        added = range(len(self.slots), num_usable)
+        self.slots += [Block(BlockId(block)) for block in added]
+        self._counts[BlockState.FREE] += len(added)
+        self._empty.grow(num_usable)
+        self._cache.resize(num_usable)
 
     def counts(self) -> PoolCounts:
         return PoolCounts(

@@ -47,9 +47,7 @@ class HitPredictor:
     def __init__(self, num_blocks: int, policy: Policy) -> None:
         self.half_life_seconds = 1800.0
         self._policy = policy
-        self._size = min(num_blocks, _MAX_SAMPLED)
-        self._rate = self._size / num_blocks if num_blocks else 1.0
-        self.max_hash = math.ceil(self._rate * (1 << 32)) - 1
+        self._set_sample(num_blocks)
         num_rows = int((SIZE_FACTORS[-1] + 1 + _BATCH_FRACTION) * self._size) + 1
         self._row_of: dict[BlockKey, int] = {}
         self._keys: dict[int, BlockKey] = {}
@@ -69,6 +67,16 @@ class HitPredictor:
         self._counted_at = 0.0
         self._num_found_by_level = np.zeros(_ABSENT + 1)
 
+    def resize(self, num_blocks: int) -> None:
+        """Simulate a pool of ``num_blocks`` usable blocks, which are at most those given at the start.
+
+        A larger pool's sample is a subset of a smaller one's, so the simulations of a growing pool continue.
+        """
+        earlier_rate = self._rate
+        self._set_sample(num_blocks)
+        self._num_found_by_level *= self._rate / earlier_rate
+        self.forget([key for key in self._row_of if crc32(key) > self.max_hash])
+
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
         """Add newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
 
@@ -85,6 +93,10 @@ class HitPredictor:
             sampled: Each block's key, the category that the eviction policy has assigned to it, and the time of its last use.
             num_protected: The number of blocks in the real pool that cannot be evicted.
         """
+        # Blocks that were stored while the pool was smaller may have left the sample since.
+        sampled = [each for each in sampled if crc32(each[0]) <= self.max_hash]
+        if not sampled:
+            return
         keys, classes, times = zip(*sampled[-self._size :], strict=True)
         rows = np.array(list(map(self._find_row, keys)))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
@@ -145,6 +157,11 @@ class HitPredictor:
         found = self._num_found_by_level[:_ABSENT].cumsum() / self._rate
         ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
         return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
+
+    def _set_sample(self, num_blocks: int) -> None:
+        self._size = min(num_blocks, _MAX_SAMPLED)
+        self._rate = self._size / num_blocks if num_blocks else 1.0
+        self.max_hash = math.ceil(self._rate * (1 << 32)) - 1
 
     def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
         """Return the blocks that belong to the sample, chosen by key hash, from which hit ratios are predicted.

@@ -32,6 +32,9 @@ class BlockTable(ABC):
     predictor: HitPredictor
     pinned: set[BlockKey]
 
+    @abstractmethod
+    def grow(self, num_usable: int) -> None: ...
+
     # The following methods count blocks by state.
 
     @abstractmethod

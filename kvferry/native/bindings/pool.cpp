@@ -79,7 +79,7 @@ nb::object write_keys(const Keys& keys) { return write_all(keys, write_key); }
 template <typename Accept>
 Ids select(const Table& table, size_t start, size_t count, Accept accept) {
     Ids ids;
-    for (size_t id = start + 1; id <= std::min<size_t>(start + count, table.size); ++id)
+    for (size_t id = start + 1; id <= std::min<size_t>(start + count, table.last_used); ++id)
         if (table.records[id].is_stored && accept(id)) ids.push_back(id);
     return ids;
 }
@@ -133,7 +133,10 @@ struct Match {
         .def("classify", &Adaptive::classify)
         .def("find_visits", [](Adaptive& policy, Object keys) { return policy.find_visits(read_keys(keys)); });
     table.def("use_lru", [](Table& t, double ttl) { t.policy.reset(new Lru(t, ttl)); })
-        .def("use_s3fifo", [](Table& t, size_t max_small, size_t max_ghosts) { t.policy.reset(new S3Fifo(t, max_small, max_ghosts)); })
+        .def("use_s3fifo", [](Table& t, size_t max_small, size_t max_ghosts) {
+            if (!dynamic_cast<S3Fifo*>(t.policy.get())) t.policy.reset(new S3Fifo(t));
+            static_cast<S3Fifo&>(*t.policy).resize(max_small, max_ghosts);
+        })
         .def("use_gdsf", [](Table& t, double cost_per_position) { t.policy.reset(new Gdsf(t, cost_per_position)); })
         .def("use_adaptive", [](Table& t, size_t max_keys, std::vector<double> ages, Values values) {
             require(ages.size() > 1 && values.shape(0) && values.shape(1) == ages.size(), "each class needs a value for each age");
@@ -175,6 +178,7 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
     bind_field(table, "get_key", [](Table& t, Id id) { return write_key_of(t, t.records[id].is_stored ? id : kNone); });
     bind_field(table, "get_parent", [](Table& t, Id id) { return write_key_of(t, t.tree.get_parent(id)); });
     table.def_prop_ro("size", [](Table& t) { return t.size; })
+        .def_rw("max_sampled_crc", &Table::max_sampled_crc)
         .def_ro("num_stored", &Table::num_stored)
         .def_ro("num_evictable", &Table::num_evictable)
         .def_ro("num_hard_pins", &Table::num_hard_pins)
@@ -187,6 +191,14 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
         .def("count_states", [](Table& t) {
             return nb::make_tuple(t.counts[kFree], t.counts[kOwned], t.counts[kLeased], t.counts[kQuarantined]);
         })
+        .def("list_tenants", [](Table& t, std::optional<std::string> after, size_t max_tenants) {
+            const Namespaces::Tenants& tenants = t.namespaces.tenants;
+            std::vector<std::string> names;
+            auto entry = after ? tenants.upper_bound(*after) : tenants.begin();
+            for (; entry != tenants.end() && names.size() < max_tenants; ++entry)
+                if (entry->second.num_blocks) names.push_back(entry->first);
+            return names;
+        }, "after"_a.none(), "max_tenants"_a)
         .def("count_charged", [](Table& t, Name name) {
             Tenant* tenant = t.namespaces.find_tenant(name);
             return tenant ? tenant->num_blocks : 0;
@@ -217,6 +229,9 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
         .def("find", [](Table& t, Object key) { return write_id(t.tree.find(read_key(key))); })
         .def("find_each", [](Table& t, Object keys) { return write_ids(find_each(t, keys)); })
         .def("find_descendants", [](Table& t, Object keys) { return write_ids(t.find_descendants(read_keys(keys))); })
+        .def("list_deepest", [](Table& t, Object keys, size_t max_cached) {
+            return write_all(t.find_deepest(read_keys(keys), max_cached), [&](Id id) { return write_key_of(t, id); });
+        })
         .def("find_ancestors", [](Table& t, Object keys, bool only_whole) {
             return write_ids(t.find_ancestors(find_each(t, keys), only_whole));
         }, "keys"_a, "only_whole"_a)
@@ -232,6 +247,12 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
             std::reverse(children.begin(), children.end());
             return write_ids(children);
         })
+        .def("count_children", [](Table& t, Object key, size_t max_children) {
+            size_t count = 0;
+            Id id = t.tree.get_first_child(t.tree.find_node(read_key(key)));
+            for (; id && count < max_children; id = t.tree.get_next_sibling(id)) ++count;
+            return count;
+        })
         .def("get_keys", [](Table& t, Object blocks) {
             return write_all(read_ids(t, blocks), [&](Id id) { return write_key_of(t, id); });
         });
@@ -239,11 +260,18 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
 
 [[gnu::cold]] void bind_scans(nb::class_<Table>& table) {
     table
-        .def("list_keys", [](Table& t, size_t start, size_t count, std::optional<std::string> name) {
+        .def("list_keys", [](Table& t, size_t start, size_t count, std::optional<std::string> name, double after, double until) {
             Tenant* tenant = name ? t.namespaces.find_tenant(*name) : nullptr;
-            auto is_wanted = [&](Id id) { return !name || &t.namespaces.get_tenant(t.records[id].space) == tenant; };
+            auto is_wanted = [&](Id id) {
+                const Record& record = t.records[id];
+                if (record.stored_at <= after || record.stored_at > until) return false;
+                return !name || &t.namespaces.get_tenant(record.space) == tenant;
+            };
             return write_all(select(t, start, count, is_wanted), [&](Id id) { return write_key_of(t, id); });
-        }, "start"_a, "count"_a, "tenant"_a = nb::none())
+        }, "start"_a, "count"_a, "tenant"_a = nb::none(), "after"_a = -HUGE_VAL, "until"_a = HUGE_VAL)
+        .def("list_unzeroed", [](Table& t, size_t start, size_t max_blocks) {
+            return write_ids(t.unzeroed.list(start + 1, t.last_used, max_blocks));
+        })
         .def("list_leaves", [](Table& t, size_t start, size_t count) {
             return write_ids(select(t, start, count, [&](Id id) { return t.tree.is_leaf(id); }));
         })
@@ -256,7 +284,7 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
         .def("count_idle", [](Table& t, size_t step, double now, double seconds) {
             require(step, "the step must be positive");
             size_t num_idle = 0;
-            for (size_t id = 1; t.num_evictable && id <= t.size; id += step) {
+            for (size_t id = 1; t.num_evictable && id <= t.last_used; id += step) {
                 const Record& record = t.records[id];
                 bool is_cold = record.is_evictable && !record.uses && now - record.used_at >= seconds;
                 num_idle += is_cold && !t.namespaces.get_tenant(record.space).has_quota;
@@ -352,6 +380,10 @@ void release(Table& t, Object hold, nb::dict anchors, double until, double now) 
             Ids ids = read_ids(t, blocks);
             return std::all_of(ids.begin(), ids.end(), [&](Id id) { return t.empty.has(id); });
         })
+        .def("mark_zeroed", [](Table& t, Object blocks) {
+            for (Id id : read_ids(t, blocks))
+                if (t.empty.has(id)) t.unzeroed.erase(id);
+        })
         .def("claim", [](Table& t, Object blocks) {
             Ids ids = read_ids(t, blocks);
             for (Id id : ids) require(t.empty.has(id), "the block is in use");
@@ -392,10 +424,11 @@ void release(Table& t, Object hold, nb::dict anchors, double until, double now) 
 void bind_pool(nb::module_& parent) {
     nb::module_ m = parent.def_submodule("pool");
     nb::class_<Table> table(m, "Table");
-    table.def("__init__", [](Table* self, size_t size, size_t max_events, uint32_t max_sampled_crc) {
-        require(size < INT32_MAX, "a pool must have fewer than 2^31 blocks");
-        new (self) Table(size, max_events, max_sampled_crc);
+    table.def("__init__", [](Table* self, size_t capacity, size_t max_events, uint32_t max_sampled_crc) {
+        require(capacity < INT32_MAX, "a pool must have fewer than 2^31 blocks");
+        new (self) Table(capacity, max_events, max_sampled_crc);
     });
+    table.def("grow", &Table::grow);
     bind_key_map(m);
     bind_policies(m, table);
     bind_fields(table);

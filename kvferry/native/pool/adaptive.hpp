@@ -22,7 +22,7 @@ public:
     };
 
     Adaptive(Blocks& blocks, size_t max_keys, std::vector<double> ages, const double* values, size_t num_classes)
-        : Policy(blocks), visits_(blocks.size + 1), removed_(max_keys),
+        : Policy(blocks), visits_(blocks.capacity + 1), removed_(max_keys),
           ages_(std::move(ages)), values_(values), num_classes_(num_classes) {}
 
     // Until they are classified, the blocks keep the time at which they were acquired.

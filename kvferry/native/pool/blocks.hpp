@@ -39,9 +39,10 @@ struct Record {
 static_assert(sizeof(Record) == 56);
 
 struct Blocks {
-    explicit Blocks(Id num_blocks) : size(num_blocks), records(size + 1), links(size + 1), tree(size) {}
+    explicit Blocks(Id max_blocks) : capacity(max_blocks), records(capacity + 1), links(capacity + 1), tree(capacity) {}
 
-    Id size;
+    Id capacity;
+    Id size = 0;  // the number of usable blocks, which grows up to the capacity
     Column<Record> records;
     Column<Links> links;  // A block is in at most one of: the free runs, the policy, the retention heaps and a pin queue.
     Tree tree;

@@ -8,6 +8,8 @@
 #include <cstdlib>
 #include <new>
 #include <stdexcept>
+#include <system_error>
+#include <thread>
 #include <vector>
 
 namespace kvferry::pool {
@@ -21,14 +23,22 @@ inline void check(bool condition, const char* message) {
     if (!condition) throw std::logic_error(message);
 }
 
+// Frees memory on a thread of its own, because returning that of millions of blocks takes tens of milliseconds.
+template <typename Free>
+void free_in_background(Free free) {
+    try {
+        std::thread(free).detach();
+    } catch (const std::system_error&) {
+        free();
+    }
+}
+
 // A zeroed array. A large one takes memory only for the pages that are written.
 template <typename T>
 class Column {
 public:
-    // Set `is_hashed` for a table that is written at random, whose first batch would otherwise fault in a page per key.
-    explicit Column(size_t size, bool is_hashed = false) : bytes_(std::max<size_t>(size, 1) * sizeof(T)) {
+    explicit Column(size_t size) : bytes_(std::max<size_t>(size, 1) * sizeof(T)) {
         int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
-        if (is_hashed && bytes_ >= kMinPopulatedBytes) flags |= MAP_POPULATE;
         void* memory = bytes_ < kMinMappedBytes ? calloc(1, bytes_) : mmap(nullptr, bytes_, PROT_READ | PROT_WRITE, flags, -1, 0);
         if (!memory || memory == MAP_FAILED) throw std::bad_alloc();
         items_ = static_cast<T*>(memory);
@@ -36,17 +46,46 @@ public:
     Column(const Column&) = delete;
     ~Column() {
         if (bytes_ < kMinMappedBytes) free(items_);
-        else munmap(items_, bytes_);
+        else if (bytes_ <= kPieceBytes) munmap(items_, bytes_);
+        else free_in_background([start = reinterpret_cast<char*>(items_), bytes = bytes_] { unmap_in_pieces(start, bytes); });
     }
 
     T& operator[](size_t index) const { return items_[index]; }
 
 private:
     static constexpr size_t kMinMappedBytes = 64 << 10;
-    static constexpr size_t kMinPopulatedBytes = 4 << 20;
+    static constexpr size_t kPieceBytes = 8 << 20;
+
+    // Other threads may wait for the address space's lock while a piece is unmapped.
+    static void unmap_in_pieces(char* start, size_t bytes) {
+        for (size_t offset = 0; offset < bytes; offset += kPieceBytes) munmap(start + offset, std::min(kPieceBytes, bytes - offset));
+    }
 
     size_t bytes_;
     T* items_;
+};
+
+// A set of the IDs up to `max_id`, with a bit for each.
+class IdSet {
+public:
+    explicit IdSet(Id max_id) : words_(max_id / 64 + 1) {}
+
+    void insert(Id id) { words_[id / 64] |= uint64_t{1} << (id % 64); }
+    void erase(Id id) { words_[id / 64] &= ~(uint64_t{1} << (id % 64)); }
+    bool has(Id id) const { return words_[id / 64] >> (id % 64) & 1; }
+
+    // Returns the first `max_ids` members from `first` to `last`.
+    Ids list(size_t first, Id last, size_t max_ids) const {
+        Ids ids;
+        for (size_t id = first; id <= last && ids.size() < max_ids; ++id) {
+            if (has(id)) ids.push_back(id);
+            else if (!words_[id / 64]) id |= 63;
+        }
+        return ids;
+    }
+
+private:
+    Column<uint64_t> words_;
 };
 
 struct Links {

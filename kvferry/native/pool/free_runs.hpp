@@ -11,22 +11,20 @@ namespace kvferry::pool {
 class FreeRuns {
 public:
     // Empty blocks are in no other queue, so `links` can be shared.
-    FreeRuns(Id size, Column<Links>& links) : links_(links), is_used_(size + 2), lengths_(size + 2) {
-        is_used_[0] = true;
-        is_used_[size + 1] = true;
-        put(1, size + 1);
-    }
+    FreeRuns(Id capacity, Column<Links>& links) : links_(links), is_used_(capacity + 2), lengths_(capacity + 2) { is_used_[0] = true; }
 
     size_t size() const { return size_; }
-    bool has(Id id) const { return !is_used_[id]; }
+    bool has(Id id) const { return id < end_ && !is_used_[id]; }
+
+    // Adds the blocks up to `last`, which have never been used.
+    void grow(Id last) {
+        merge(end_, last + 1);
+        end_ = last + 1;
+    }
 
     void add(Ids ids) {
         for_each_run(std::move(ids), [&](Id first, Id end) {
-            Id before = has(first - 1) ? first - lengths_[first - 1] : first;
-            Id after = has(end) ? end + lengths_[end] : end;
-            drop(before, first);
-            drop(end, after);
-            put(before, after);
+            merge(first, end);
             memset(&is_used_[first], false, end - first);
         });
     }
@@ -78,6 +76,15 @@ private:
         }
     }
 
+    // Lists a new run, joined with its free neighbors.
+    void merge(Id first, Id end) {
+        Id before = has(first - 1) ? first - lengths_[first - 1] : first;
+        Id after = has(end) ? end + lengths_[end] : end;
+        drop(before, first);
+        drop(end, after);
+        put(before, after);
+    }
+
     void remove_range(Id first, Id end) {
         Id before = static_cast<bool*>(memrchr(&is_used_[0], true, first)) - &is_used_[0] + 1;
         Id after = before + lengths_[before];
@@ -104,10 +111,11 @@ private:
     }
 
     Column<Links>& links_;
-    Column<bool> is_used_;            // with a sentinel at each end
+    Column<bool> is_used_;            // with a sentinel at the start
     Column<uint32_t> lengths_;        // valid at both ends of each run
     std::map<size_t, Queue> starts_;  // the first blocks of the runs of each length
     size_t size_ = 0;
+    Id end_ = 1;  // the first block that is not usable
 };
 
 }  // namespace kvferry::pool

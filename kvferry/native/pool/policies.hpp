@@ -55,7 +55,12 @@ private:
 
 class S3Fifo : public Policy {
 public:
-    S3Fifo(Blocks& blocks, size_t max_small, size_t max_ghosts) : Policy(blocks), max_small_(max_small), max_ghosts_(max_ghosts) {}
+    using Policy::Policy;
+
+    void resize(size_t max_small, size_t max_ghosts) {
+        max_small_ = max_small;
+        max_ghosts_ = max_ghosts;
+    }
 
     void add(const Ids& ids, double) override {
         ++sequence_;
@@ -104,8 +109,8 @@ private:
         return small_.size > max_small_ || records_[small_.first].queued_at <= records_[main_.first].queued_at;
     }
 
-    size_t max_small_;
-    size_t max_ghosts_;
+    size_t max_small_ = 0;
+    size_t max_ghosts_ = 0;
     Queue small_;
     Queue main_;
     KeyMap ghosts_{0};
@@ -116,7 +121,8 @@ private:
 class Gdsf : public Policy {
 public:
     Gdsf(Blocks& blocks, double cost_per_position)
-        : Policy(blocks), cost_per_position_(cost_per_position), priorities_(blocks.size + 1), child_priorities_(blocks.size + 1) {}
+        : Policy(blocks), cost_per_position_(cost_per_position),
+          priorities_(blocks.capacity + 1), child_priorities_(blocks.capacity + 1) {}
 
     void follow_store(Id id) override {
         double highest = 0;

@@ -8,7 +8,7 @@ namespace kvferry::pool {
 
 class Retention {
 public:
-    Retention(Blocks& blocks, Namespaces& namespaces) : blocks_(blocks), namespaces_(namespaces), deadlines_(blocks.size + 1) {}
+    Retention(Blocks& blocks, Namespaces& namespaces) : blocks_(blocks), namespaces_(namespaces), deadlines_(blocks.capacity + 1) {}
 
     size_t size() const { return all_.size(); }
     double get_deadline(Id id) const { return blocks_.records[id].is_retained ? deadlines_[id].value : 0; }

@@ -5,17 +5,32 @@ namespace kvferry::pool {
 
 namespace {
 constexpr uint8_t kMaxUses = 3;
-}
+// This bounds the time of one call. The other expired blocks follow with the pool's next operations.
+constexpr size_t kMaxExpired = 8192;
+// Destroying a policy takes a millisecond or so for this many blocks.
+constexpr Id kMaxBlocksFreedAtOnce = 1 << 17;
+}  // namespace
 
-Table::Table(Id num_blocks, size_t max_events, uint32_t max_crc)
-    : Blocks(num_blocks),
+Table::Table(Id max_blocks, size_t max_events, uint32_t max_crc)
+    : Blocks(max_blocks),
       max_sampled_crc(max_crc),
       policy(new Lru(*this, INFINITY)),
-      empty(size, links),
+      empty(capacity, links),
+      unzeroed(capacity),
       journal(max_events),
       retention(*this, namespaces),
-      quota_links_(size + 1) {
-    counts[kFree] = size;
+      quota_links_(capacity + 1) {}
+
+Table::~Table() {
+    if (last_used > kMaxBlocksFreedAtOnce) free_in_background([owned = policy.release()] { delete owned; });
+}
+
+void Table::grow(Id num_usable) {
+    check(num_usable >= size && num_usable <= capacity, "a pool can only grow, up to its capacity");
+    if (num_usable == size) return;
+    empty.grow(num_usable);
+    counts[kFree] += num_usable - size;
+    size = num_usable;
 }
 
 void Table::share(const Ids& ids, size_t num_held, bool counts_hit) {
@@ -44,6 +59,8 @@ void Table::assign(const Ids& ids, uint32_t space) {
         records[id].has_writer = true;
         records[id].space = space;
         namespaces.charge(space);
+        unzeroed.insert(id);
+        last_used = std::max(last_used, id);
     }
     counts[kFree] -= ids.size();
     counts[kOwned] += ids.size();
@@ -57,6 +74,7 @@ void Table::store(Id id, const Key& key, const std::optional<Key>& parent, uint3
         if (tree.find(key)) return;
         tree.add(id, key);
         policy->follow_store(id);
+        unzeroed.erase(id);
         record.is_stored = true;
         record.is_sampled = crc32(to_bytes(key)) <= max_sampled_crc;
         ++num_stored;
@@ -169,7 +187,8 @@ void Table::make_room(size_t count, size_t num_spare) {
 
 void Table::expire(double now) {
     Ids expired;
-    while (num_evictable && policy->next_expiry() <= now) expired.push_back(evict_next(Change::kExpired));
+    while (num_evictable && expired.size() < kMaxExpired && policy->next_expiry() <= now)
+        expired.push_back(evict_next(Change::kExpired));
     free_blocks(std::move(expired));
 }
 
@@ -286,6 +305,7 @@ void Table::erase(Id id, Change why) {
     if (record.is_sampled && why != Change::kNeeded) unsampled.push_back(key);
     policy->forget(id);
     tree.remove(id);
+    unzeroed.insert(id);
     --num_stored;
     record.is_stored = false;
     record.is_watched = false;

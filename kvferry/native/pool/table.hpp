@@ -19,8 +19,11 @@ struct Duplicate {
 
 class Table : public Blocks {
 public:
-    // The hit predictor follows the keys whose CRC is at most `max_sampled_crc`.
-    Table(Id num_blocks, size_t max_events, uint32_t max_sampled_crc);
+    // No block is usable until grow() is called.
+    Table(Id capacity, size_t max_events, uint32_t max_sampled_crc);
+    ~Table();
+
+    void grow(Id num_usable);
 
     size_t num_protected() const { return retention.size() + pinned[kSoft].size + pinned[kHard].size; }
 
@@ -30,6 +33,8 @@ public:
     // These two include the stored blocks of `keys`, and list parents before children.
     Ids find_descendants(const Keys& keys);
     Ids find_ancestors(const Ids& ids, bool only_whole);
+    // Returns stored blocks of `keys` and their descendants, each after all of its children, until `max_cached` are not held.
+    Ids find_deepest(const Keys& keys, size_t max_cached);
     // Returns the pinned blocks up to each of `ends` that neither `needed` nor another pinned block needs, children first.
     Ids find_unneeded_pins(const Ids& ends, Ids needed);
     // Returns the cached blocks without a cached child, most recently released first.
@@ -59,9 +64,11 @@ public:
     // Throws std::logic_error unless the queues, counts and links match the records.
     void check_invariants();
 
-    uint32_t max_sampled_crc;
+    uint32_t max_sampled_crc;  // The hit predictor follows the keys whose CRC is at most this.
     std::unique_ptr<Policy> policy;
     FreeRuns empty;
+    IdSet unzeroed;        // the blocks without a key that are held, or have been since they were last zeroed
+    Id last_used = kNone;  // No later block has ever been held, so scans can stop here.
     Journal journal;
     Namespaces namespaces;
     Retention retention;

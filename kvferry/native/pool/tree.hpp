@@ -1,6 +1,8 @@
 // The prefix tree of a pool's stored blocks, and its index by key.
 //
-// Nodes up to the pool's size are blocks. The others are placeholders for keys that have children but are not stored.
+// Nodes up to the pool's capacity are blocks. The others are placeholders for keys that have children but are not stored.
+// The index grows by linear hashing, a bucket with each key until it has one for each block. So a new pool touches few pages, and
+// no call rehashes more than one bucket.
 #pragma once
 
 #include <numeric>
@@ -14,7 +16,7 @@ namespace kvferry::pool {
 class Tree {
 public:
     explicit Tree(Id size)
-        : size_(size), nodes_(2 * size_t{size} + 2), buckets_(size, true), leaves_(size / 64 + 1), last_placeholder_(size) {}
+        : size_(size), nodes_(2 * size_t{size} + 2), buckets_(size), leaves_(size / 64 + 1), last_placeholder_(size) {}
 
     bool is_block(Id node) const { return node && node <= size_; }
     bool is_leaf(Id block) const { return leaves_[block / 64] >> (block % 64) & 1; }
@@ -25,7 +27,7 @@ public:
     Id get_first_child(Id node) const { return nodes_[node].first_child; }
     Id get_next_sibling(Id node) const { return nodes_[node].siblings.next; }
 
-    void prefetch(const Key& key) const { __builtin_prefetch(&buckets_[reduce(hash(key), size_)]); }
+    void prefetch(const Key& key) const { __builtin_prefetch(&find_bucket(key)); }
     Id find_node(const Key& key) const { return find_link(key); }
 
     // Returns the block that has `key`, or kNone. Passing its likely parent saves the hash lookup.
@@ -46,6 +48,7 @@ public:
             unused_placeholders_.push_back(placeholder);
         }
         set_leaf(block, !placeholder);
+        if (num_buckets_ < size_) split_bucket();
     }
 
     // Links a stored block that has no parent yet.
@@ -101,6 +104,8 @@ public:
     }
 
 private:
+    static constexpr size_t kPrefetchedSplits = 8;
+
     struct Node {
         Key key;
         Id next_in_bucket;
@@ -109,9 +114,26 @@ private:
         Links siblings;
     };
 
+    Id& find_bucket(const Key& key) const {
+        size_t bucket = hash(key) & (2 * half_ - 1);
+        return buckets_[bucket < num_buckets_ ? bucket : bucket - half_];
+    }
+
+    void split_bucket() {
+        if (num_buckets_ == 2 * half_) half_ *= 2;
+        size_t split = num_buckets_++ - half_;
+        if (split + kPrefetchedSplits < half_) __builtin_prefetch(&nodes_[buckets_[split + kPrefetchedSplits]]);
+        Id node = std::exchange(buckets_[split], kNone);
+        while (node) {
+            Id next = nodes_[node].next_in_bucket;
+            nodes_[node].next_in_bucket = std::exchange(find_bucket(get_key(node)), node);
+            node = next;
+        }
+    }
+
     // Returns the link to the key's node, or the empty one at the end of its bucket.
     Id& find_link(const Key& key) const {
-        Id* link = &buckets_[reduce(hash(key), size_)];
+        Id* link = &find_bucket(key);
         while (*link && !(get_key(*link) == key)) link = &nodes_[*link].next_in_bucket;
         return *link;
     }
@@ -149,6 +171,8 @@ private:
     Id size_;
     Column<Node> nodes_;
     Column<Id> buckets_;
+    size_t num_buckets_ = 1;
+    size_t half_ = 1;          // A power of two. There are between this many buckets and twice as many.
     Column<uint64_t> leaves_;  // a bit per block
     Id last_placeholder_;
     Ids unused_placeholders_;

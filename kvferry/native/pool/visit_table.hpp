@@ -11,12 +11,13 @@ namespace kvferry::pool {
 
 class VisitTable {
 public:
-    explicit VisitTable(size_t max_keys) : num_buckets_(max_keys / kWays + 1), buckets_(num_buckets_, true) {}
+    explicit VisitTable(size_t max_keys) : num_buckets_(max_keys / kWays + 1), buckets_(num_buckets_) {}
 
     void prefetch(const Key& key) const { __builtin_prefetch(&get_bucket(hash(key, kSeed))); }
 
     // Returns 0 for an unknown key.
     uint64_t find(const Key& key) const {
+        if (is_empty_) return 0;  // Reading would fault in a page for each key.
         uint64_t hashed = hash(key, kSeed);
         const Bucket& bucket = get_bucket(hashed);
         size_t way = find_way(bucket, hashed);
@@ -37,6 +38,7 @@ public:
         }
         bucket.tags[way] = hashed >> 32;
         bucket.visits[way] = visit;
+        is_empty_ = false;
     }
 
     uint64_t latest = 0;  // the highest visit so far
@@ -62,6 +64,7 @@ private:
 
     size_t num_buckets_;
     Column<Bucket> buckets_;
+    bool is_empty_ = true;
 };
 
 }  // namespace kvferry::pool

@@ -56,6 +56,37 @@ Ids Table::find_descendants(const Keys& keys) {
     return found;
 }
 
+Ids Table::find_deepest(const Keys& keys, size_t max_cached) {
+    Ids found;
+    Ids path;
+    size_t num_cached = 0;
+    for (const Key& key : keys) {
+        Id next = tree.find_node(key);
+        while (num_cached < max_cached && (next || !path.empty())) {
+            if (next && !(tree.is_block(next) && records[next].is_marked)) {
+                if (tree.is_block(next)) records[next].is_marked = true;
+                path.push_back(next);
+                next = tree.get_first_child(next);
+                continue;
+            }
+            if (!next) {  // The last node of the path has no more children.
+                next = path.back();
+                path.pop_back();
+                if (tree.is_block(next)) {
+                    found.push_back(next);
+                    num_cached += !records[next].holders;
+                }
+            }
+            next = path.empty() ? kNone : tree.get_next_sibling(next);
+        }
+        if (num_cached == max_cached) break;
+    }
+    for (Id node : path)
+        if (tree.is_block(node)) records[node].is_marked = false;
+    unmark(found);
+    return found;
+}
+
 Ids Table::find_ancestors(const Ids& ids, bool only_whole) {
     Ids found;
     Ids chain;
@@ -145,6 +176,7 @@ void Table::check_invariants() {
         check(empty.has(id) == (!record.is_stored && !record.holders), "the free list must contain each empty block once");
         check(record.is_stored || !(record.pin || record.uses || record.is_retained), "only stored blocks may have a pin or hits");
         check(record.is_evictable == (is_cached && !record.pin && !record.is_retained), "the policy must have unprotected blocks");
+        check(record.is_stored ? !unzeroed.has(id) : !record.holders || unzeroed.has(id), "a written block must await zeroing");
         ++states[record.state()];
         cached[record.pin] += is_cached;
         num_keyed += record.is_stored;

@@ -38,8 +38,7 @@ class LruGuard:
 
     def __init__(self, num_blocks: int) -> None:
         self.num_cached = num_blocks
-        self._size = num_blocks
-        self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
+        self.resize(num_blocks)
         # To approximate the LRU order cheaply, accesses are grouped into consecutive periods (epochs). This list has the sequence
         # number of the first access in each.
         self._starts = [0]
@@ -57,6 +56,10 @@ class LruGuard:
     @property
     def are_evictions_final(self) -> bool:
         return not self._has_replaced or self._num_unreplaced > _MAX_UNREPLACED * self._size
+
+    def resize(self, num_blocks: int) -> None:
+        self._size = num_blocks
+        self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
 
     def count_missed(self, num_blocks: int) -> None:
         """Record that a lookup has missed ``num_blocks`` blocks because they had been evicted.

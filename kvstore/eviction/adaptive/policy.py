@@ -60,6 +60,9 @@ class Adaptive(Policy):
     def __len__(self) -> int:
         return self._table.num_evictable if self._table else len(self._runs)
 
+    def resize(self, num_blocks: int) -> None:
+        self._history.guard.resize(num_blocks)
+
     def spare_latest(self, num_blocks: int) -> None:
         self._num_spared = max(self._num_spared, num_blocks)
 

@@ -36,7 +36,8 @@ _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this man
 class NativeTable(BlockTable):
     """Keeps the state of a pool's blocks in kvferry's C++ extension, which supports only the built-in eviction policies.
 
-    ``holds`` is the pool's live mapping from owners, such as requests, to their blocks. It is used to find a block's writer.
+    No block is usable until :meth:`grow` is called. ``holds`` is the pool's live mapping from owners, such as requests, to their
+    blocks. It is used to find a block's writer.
     """
 
     def __init__(self, num_blocks: int, policy: Policy, holds: Mapping[OwnerId, Hold]) -> None:
@@ -54,6 +55,11 @@ class NativeTable(BlockTable):
         self._matched_at = 0
         self._match = self._core.match(())
         self._matched_blocks: list[BlockId] | None = None
+
+    def grow(self, num_usable: int) -> None:
+        self._core.grow(num_usable)
+        self.predictor.resize(num_usable)
+        self._core.max_sampled_crc = self.predictor.max_hash
 
     def counts(self) -> PoolCounts:
         core = self._core

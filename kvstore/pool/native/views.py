@@ -71,22 +71,22 @@ class BlockView(Block):
 
 
 class Slots(Sequence[Block]):
-    """A read-only sequence of views of all blocks in the native core's table, indexed by block ID."""
+    """A read-only sequence of views of the usable blocks in the native core's table, indexed by block ID."""
 
     def __init__(self, core: Table, holds: Mapping[OwnerId, Hold]) -> None:
         self.core = core
         self._holds = holds
-        self._ids = cast("Sequence[BlockId]", range(core.size))
 
     def __len__(self) -> int:
-        return len(self._ids)
+        return self.core.size
 
     @overload
     def __getitem__(self, index: int) -> Block: ...
     @overload
     def __getitem__(self, index: slice) -> list[Block]: ...
     def __getitem__(self, index: int | slice) -> Block | list[Block]:
-        return self.view(self._ids[index]) if isinstance(index, slice) else BlockView(self, self._ids[index])
+        ids = cast("Sequence[BlockId]", range(self.core.size))
+        return self.view(ids[index]) if isinstance(index, slice) else BlockView(self, ids[index])
 
     def view(self, blocks: Iterable[BlockId]) -> list[Block]:
         return [BlockView(self, block) for block in blocks]

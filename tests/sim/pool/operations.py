@@ -27,11 +27,13 @@ def make_keys(namespace, tokens):
 
 
 class Operations:
-    def __init__(self, seed, eviction):
+    def __init__(self, seed, eviction, *, grows=False):
         self.random = random = Random(seed)
         size = random.choice((12, 40, 70, 300))
         quotas = random.choice(({}, {"a": size // 3}))
-        self.pool = BlockPool(size, policy_of(eviction, size, ttl=40.0), quotas)
+        self.size = size
+        num_usable = random.randint(0, size) if grows else None
+        self.pool = BlockPool(size, policy_of(eviction, size, ttl=40.0), quotas, num_usable=num_usable)
         self.max_new = size // 8 + 1
         self.now = 0.0
         self.prompts = [(namespace, []) for namespace in NAMESPACES]
@@ -42,6 +44,8 @@ class Operations:
         if eviction is not Eviction.ADAPTIVE:
             optional += [self.add_tail, self.overlap, self.overlap]
         self.steps = [self.serve] * 4 + [self.release] * 2 + [step for step in optional if random.random() < 0.6]
+        if grows:
+            self.steps.append(self.grow)
 
     def run(self, num_steps):
         pool = self.pool
@@ -87,6 +91,9 @@ class Operations:
 
     def draw_owner(self):
         return self.random.choice(sorted(self.pool.owners()) or ["nobody"])
+
+    def grow(self, _):
+        self.pool.grow(min(self.size, self.pool.num_usable + self.random.randint(0, self.max_new)))
 
     def overlap(self, owner):
         namespace, keys = self.draw_prompt()

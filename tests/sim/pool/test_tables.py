@@ -15,11 +15,11 @@ from tests.sim.pool.operations import Operations
 pytestmark = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
 
 
-def compare_pools(seed, eviction):
-    native = Operations(seed, eviction)
+def compare_pools(seed, eviction, *, grows=False):
+    native = Operations(seed, eviction, grows=grows)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(native_pool, "IS_AVAILABLE", False)
-        objects = Operations(seed, eviction)
+        objects = Operations(seed, eviction, grows=grows)
     for actual, expected in zip(native.run(120), objects.run(120), strict=True):
         assert actual == expected, f"seed {seed}"
 
@@ -28,7 +28,7 @@ def compare_pools(seed, eviction):
 @pytest.mark.parametrize("eviction", Eviction)
 def test_native_and_python_block_pools_give_the_same_results_for_random_operations(eviction, offsets, run_seed):
     for offset in offsets:
-        compare_pools(run_seed + offset, eviction)
+        compare_pools(run_seed + offset, eviction, grows=offset % 3 == 1)
 
 
 @pytest.mark.parametrize("seed", [22, 34])
