@@ -19,6 +19,7 @@ from kvferry.proto.codec import api
 from kvferry.router.admin.control.fleet import Fleet, Pool
 from kvferry.router.admin.control.search import find_prefix
 from kvferry.router.admin.events import EventLog
+from kvferry.router.audit.accusations import Accusations, describe_cause
 from kvferry.router.audit.auditor import Audit, Auditor, Finding
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.fleet.registry import Registry
@@ -37,7 +38,7 @@ _EVICTION_PAUSES = (0.0, 0.5, 2.0, 10.0)  # Blocks stay while requests read them
 
 
 class Findings:
-    """``withdraw`` gets the name of an instance that an audit has found faulty, and the cause."""
+    """``withdraw`` gets the name of an instance that audits have repeatedly found faulty, and the cause."""
 
     def __init__(
         self,
@@ -56,6 +57,7 @@ class Findings:
         self._fleet = fleet
         self._auditor = auditor
         self._events = events
+        self._accusations = Accusations(auditor, shared)
         self._recent = shared.add_topic("findings", str, _WARNING_SECONDS, _MAX_WARNINGS)
 
     def list_warnings(self) -> Iterator[str]:
@@ -75,11 +77,13 @@ class Findings:
         if (finding := audit.finding) is None:
             return
         target = finding.served.target
-        if finding.is_instance_faulty and self._withdraw:
-            await self._withdraw(target.monitor.client.name, f"an audit found that {target.name} computed wrong KV")
-            steps = ["The instance is withdrawn."]
-        else:
+        if not (finding.is_instance_faulty and self._withdraw):
             steps = await self._evict_prompt(audit, finding, request)
+        elif objection := await self._accusations.add(finding):
+            steps = [f"The instance is not withdrawn: {objection}.", *await self._evict_prompt(audit, finding, request)]
+        else:
+            await self._withdraw(target.monitor.client.name, describe_cause(target.name))
+            steps = ["The instance is withdrawn."]
         if coverage := audit.verdict.describe_coverage():
             steps.append(f"Coverage: {coverage}.")
         message = f"An audit found wrong KV: {finding}. {' '.join(steps)}"

@@ -68,7 +68,7 @@ class Withdrawer:
     async def withdraw(self, name: str, cause: str) -> None:
         """Start to withdraw an instance that this router has found faulty. Raises NotFoundError."""
         keeper, monitor = self._find(name)
-        if not keeper.find_exclusion(monitor):
+        if not await keeper.is_withdrawn(monitor):
             await self._start(keeper, keeper.draft(monitor, cause))
 
     def lift(self, name: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
@@ -116,6 +117,10 @@ class Auditor:
         if not self._get_key():
             hint = "Give it and the engines the same secret in KVFERRY_AUDIT_KEY."
             raise ConfigError("the router cannot audit KV", why="it has neither KVFERRY_AUDIT_KEY nor --admin-key", hint=hint)
+
+    def derive_key(self, purpose: str) -> bytes:
+        """Return a secret that all routers share, and that does not reveal the audit key."""
+        return hashlib.sha256(ascii((purpose, self._get_key())).encode()).digest()
 
     def create_mark(self, action: Action, only: Pair | None = None, ranks: Mapping[str, int] = {}) -> Mark:
         order = Order(action, secrets.token_hex(16))

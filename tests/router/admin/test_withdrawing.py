@@ -129,13 +129,57 @@ async def test_kv_is_withdrawn_if_its_source_dies_before_a_canary():
         assert fleet.prefill[0].salts == fleet.decode[0].salts
 
 
-async def test_audit_withdraws_the_instance_that_computed_wrong_kv():
+async def report_finding(fleet, first_token, num_tokens=40):
+    """Send a prompt that an audit finds wrong, and return the router's warning."""
+
+    async def list_findings():
+        warnings = (await fleet.http.post("/admin/api/GetCluster", json={})).json()["warnings"]
+        return [each["message"] for each in warnings if each["message"].startswith("An audit found")]
+
+    async def has_ended():
+        fleet.cluster.router.admin._replies.clear()
+        return len(await list_findings()) > num_before
+
+    num_before = len(await list_findings())
+    await fleet.http.post("/v1/completions", json=REQUEST | {"prompt": list(range(first_token, first_token + num_tokens))})
+    await eventually(has_ended, "the prompt is audited")
+    return (await list_findings())[-1]
+
+
+async def test_audits_withdraw_an_instance_only_on_several_independent_prompts():
     async with vllm.vllm_cluster(
         ({"wrong": "computation"},), ({"wrong": "hand-off"},), admin_key=ADMIN_KEY, audit_rate=1.0
     ) as fleet:
-        await fleet.http.post("/v1/completions", json=REQUEST)
-        assert list_unready(await wait_for_warning(fleet, "an audit found")) == [fleet.prefill[0].url]
-        await eventually(lambda: fleet.decode[0].salts, "the receiver has dropped its KV")
+        [source] = fleet.prefill
+        [receiver] = fleet.decode
+        await fleet.until(lambda body: not list_unready(body))
+        for num_tokens in (40, 40, 45):  # A prompt, its retry and its next turn.
+            assert "not withdrawn: it was wrong on 1 independent prompt" in await report_finding(fleet, 0, num_tokens)
+        assert len(source.list_bodies("evict")) == len(receiver.list_bodies("evict")) == 3
+        assert "2 independent prompts" in await report_finding(fleet, 100)
+        assert not receiver.salts
+
+        assert "The instance is withdrawn" in await report_finding(fleet, 200)
+        assert list_unready(await wait_for_warning(fleet, "an audit found")) == [source.url]
+        await eventually(lambda: receiver.salts, "the receiver has dropped its KV")
+
+        assert await run_command(fleet, "withdraw", "--undo", source.url, f"--admin-key={ADMIN_KEY}") == 0
+        await fleet.until(lambda body: not list_unready(body))
+        assert "1 independent prompt" in await report_finding(fleet, 300)
+
+
+async def test_audits_that_blame_most_instances_withdraw_none():
+    faulty = {"wrong": "computation"}
+    async with vllm.vllm_cluster((faulty, faulty), ({"wrong": "hand-off"},), admin_key=ADMIN_KEY, audit_rate=1.0) as fleet:
+        for number in range(4):
+            # The first finding is about one instance, and all further ones about the other.
+            away = fleet.prefill[number > 0]
+            for server in fleet.prefill:
+                server.status = 503 if server is away else 200
+            await fleet.until(lambda body, away=away: list_unready(body) == [away.url])
+            warning = await report_finding(fleet, 100 * number)
+        assert "audits have blamed 2 of 3 instances, so their threshold is more likely at fault" in warning
+        assert not fleet.decode[0].salts
 
 
 async def test_command_names_the_engines_that_keep_their_kv_and_they_stay_in_service(capsys, monkeypatch):

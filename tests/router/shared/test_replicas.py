@@ -5,6 +5,7 @@ import contextlib
 import json
 import re
 
+import pytest
 import redis.asyncio
 
 from kvferry.cli import main
@@ -42,6 +43,23 @@ async def test_wrong_kv_suspends_the_prefill_decode_pair_on_all_routers_until_an
     assert (await call(router, "LiftSuspensions", instance="x"))["code"] == "NOT_FOUND"
     assert await call(router, "LiftSuspensions", instance="d") == {"numPairs": 1}
     await replicas.agree(find_prefill, "p")
+
+
+@pytest.mark.slow
+async def test_findings_of_different_routers_add_up_to_a_withdrawal(replicas):
+    async def read(router):
+        warnings = (await call(router, "GetCluster"))["warnings"]
+        return ["is not withdrawn" in each["message"] for each in warnings if each["message"].startswith("An audit found")]
+
+    replicas.fleet.servers["p"].wrong = "computation"
+    replicas.fleet.servers["d"].wrong = "hand-off"
+    await replicas.start(audit_rate=1.0)
+    await replicas.routers[-1].ready()
+    expected = []
+    for number, router in enumerate([replicas.routers[0], replicas.routers[-1], replicas.routers[0]]):
+        await router.http.post("/v1/completions", json=REQUEST | {"prompt": list(range(number, number + 40))})
+        expected.append(number < 2)
+        await replicas.agree(read, expected)
 
 
 async def test_saved_tokens_are_counted_once_through_restarts_of_engines_and_routers(replicas):
