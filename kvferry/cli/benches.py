@@ -19,6 +19,7 @@ from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.pool.config import BenchPoolConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
+from kvferry.bench.scale.config import BenchScaleConfig
 from kvferry.bench.security.config import BenchSecurityConfig
 from kvferry.bench.sglang.config import BenchSglangConfig
 from kvferry.bench.store.config import BenchStoreConfig
@@ -74,6 +75,11 @@ _BENCHES = {
         "Sidecar CPU to store and hit a prompt, by tensor-parallel size.", BenchIndexConfig, ("--tp-sizes 1,2,8",)
     ),
     "pool": _Benchmark("Stalls and heap of a sidecar with millions of blocks.", BenchPoolConfig, ("--blocks 262144",)),
+    "scale": _Benchmark(
+        "Start, first use, erase, drain and stalls of a store, by its size.",
+        BenchScaleConfig,
+        ("--sizes 64MiB,1GiB --blocks 64Ki,1Mi",),
+    ),
     "store": _Benchmark(
         "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
     ),
