@@ -175,6 +175,15 @@ class SyncOrderRequest(_message.Message):
     OWN_HORIZONS_FIELD_NUMBER: _builtins.int
     FLOOR_AGES_FIELD_NUMBER: _builtins.int
     LOG_ID_FIELD_NUMBER: _builtins.int
+    RELAYS_FIELD_NUMBER: _builtins.int
+    IS_NEIGHBOR_FIELD_NUMBER: _builtins.int
+    WANTS_ONLY_FLOORS_FIELD_NUMBER: _builtins.int
+    WANTS_ALL_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     """The sender's control address."""
     receiver: _builtins.str
@@ -187,6 +196,23 @@ class SyncOrderRequest(_message.Message):
     """Before it responds, the receiver is to send what the sender lacks."""
     log_id: _builtins.int
     """When the sender's logs got their first change, or 0. This identifies them across restarts and changes of name."""
+    relays: _builtins.bool
+    """The sender passes every record on to its neighbors. Sidecars of 0.7 and earlier set none of the fields from here on."""
+    is_neighbor: _builtins.bool
+    """The sender has chosen the receiver as a neighbor, and wants every record from it."""
+    wants_only_floors: _builtins.bool
+    """These two qualify wants_news. Without either, a sender that is no neighbor gets the floors and the receiver's own changes."""
+    wants_all: _builtins.bool
+    late: _builtins.bytes
+    """Puts and deletes that arrived after the sender's logs had forgotten their time."""
+    is_complete: _builtins.bool
+    """With this message, the receiver has all of the sender's logs."""
+    watermarks: _builtins.bytes
+    """Only in a complete message. For each sidecar, six little-endian words: its log ID, the stamp up to which its changes have
+    been passed on, the stamps of its latest put and delete, and those of the latest put and delete that may have been left out.
+    """
+    is_current: _builtins.bool
+    """The message is complete, and the sender is up to date with the fleet."""
     @_builtins.property
     def sender(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -203,6 +229,10 @@ class SyncOrderRequest(_message.Message):
     def floor_ages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each floor, the nanoseconds that have certainly passed since it was issued."""
 
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For puts and for deletes, the highest stamp that the sender may have forgotten before it could send it to the receiver."""
+
     def __init__(
         self,
         *,
@@ -218,10 +248,19 @@ class SyncOrderRequest(_message.Message):
         own_horizons: _abc.Iterable[_builtins.int] | None = ...,
         floor_ages: _abc.Iterable[_builtins.int] | None = ...,
         log_id: _builtins.int = ...,
+        relays: _builtins.bool = ...,
+        is_neighbor: _builtins.bool = ...,
+        wants_only_floors: _builtins.bool = ...,
+        wants_all: _builtins.bool = ...,
+        late: _builtins.bytes = ...,
+        gaps: _abc.Iterable[_builtins.int] | None = ...,
+        is_complete: _builtins.bool = ...,
+        watermarks: _builtins.bytes = ...,
+        is_current: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "horizons", b"horizons", "log_id", b"log_id", "own_horizons", b"own_horizons", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "wants_news", b"wants_news"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "gaps", b"gaps", "horizons", b"horizons", "is_complete", b"is_complete", "is_current", b"is_current", "is_neighbor", b"is_neighbor", "late", b"late", "log_id", b"log_id", "own_horizons", b"own_horizons", "puts", b"puts", "receiver", b"receiver", "relays", b"relays", "sender", b"sender", "wants_all", b"wants_all", "wants_news", b"wants_news", "wants_only_floors", b"wants_only_floors", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -234,20 +273,44 @@ class SyncOrderResponse(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
+    RELAYS_FIELD_NUMBER: _builtins.int
+    IS_NEIGHBOR_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
+    CANNOT_CALL_FIELD_NUMBER: _builtins.int
+    FOLLOWED_FIELD_NUMBER: _builtins.int
+    FLOORS_DIGEST_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.str
     clock: _builtins.int
     has_more: _builtins.bool
     """The time was too short to send all news."""
+    relays: _builtins.bool
+    """These three mean the same as in the request, in the opposite direction."""
+    is_neighbor: _builtins.bool
+    is_current: _builtins.bool
+    cannot_call: _builtins.bool
+    """The receiver's latest call to the sender has failed."""
+    floors_digest: _builtins.int
+    """A hash of the receiver's floors. If the sender's is the same, it has none to send."""
+    @_builtins.property
+    def followed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For puts and for deletes, the stamp up to which the receiver has the sender's own changes, or knows that it has missed them."""
+
     def __init__(
         self,
         *,
         incarnation: _builtins.str = ...,
         clock: _builtins.int = ...,
         has_more: _builtins.bool = ...,
+        relays: _builtins.bool = ...,
+        is_neighbor: _builtins.bool = ...,
+        is_current: _builtins.bool = ...,
+        cannot_call: _builtins.bool = ...,
+        followed: _abc.Iterable[_builtins.int] | None = ...,
+        floors_digest: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "has_more", b"has_more", "incarnation", b"incarnation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "clock", b"clock", "floors_digest", b"floors_digest", "followed", b"followed", "has_more", b"has_more", "incarnation", b"incarnation", "is_current", b"is_current", "is_neighbor", b"is_neighbor", "relays", b"relays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
