@@ -10,13 +10,14 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import numpy as np
 
 from kvferry.workers.device.base import Device, HostDevice
-from kvferry.workers.device.pages import PageCopy, locate_array
+from kvferry.workers.device.pages import PageCopy
 
 POISON = 0x7B  # a huge finite number in every float type; NaN would leak through the masked part of a reused block
 
@@ -67,7 +68,8 @@ class EmulatedStream:
 class EmulatedDevice(Device):
     """``memory`` lists the device's allocations as numpy arrays or CPU tensors. Writes to other memory are visible at once.
 
-    Set ``failure`` to a message to make copies fail.
+    Set ``failure`` to a message to make copies fail. ``num_bytes`` counts the copied bytes by the kind of their host memory:
+    "pinned", "bounced" or "pageable".
     """
 
     def __init__(self, memory=(), compute_delay=0.01, copy_delay=0.003):
@@ -75,7 +77,8 @@ class EmulatedDevice(Device):
         self.downloads = EmulatedStream(copy_delay)
         self.uploads = EmulatedStream(copy_delay)
         self.pinned = {}
-        self._host_arrays = {}  # the bounds of the first array of each pool that copies have used
+        self.num_bytes = Counter()
+        self._buffers = []
         self.failure = None
         self._allocations = [_Allocation(_as_bytes(each)) for each in memory]
         self._lock = threading.Lock()
@@ -94,8 +97,7 @@ class EmulatedDevice(Device):
     def start_copy(self, copy, *, to_host):
         if self.failure:
             raise RuntimeError(self.failure)
-        start, stride, _ = locate_array(copy.host[0])
-        self._host_arrays[start] = start, start + (len(copy.host[0]) - 1) * stride + copy.host[0].shape[1]
+        self._count_bytes(copy)
         blocks = list(copy.blocks)
 
         def transfer(*names):
@@ -130,10 +132,25 @@ class EmulatedDevice(Device):
     def unpin(self, memory):
         del self.pinned[memory.ctypes.data]
 
+    def allocate_pinned(self, nbytes):
+        self._buffers.append(np.empty(nbytes, np.uint8))
+        return self._buffers[-1]
+
     def has_pinned_its_pools(self):
-        """Return whether all host memory that copies have used is pinned. That happens in the background."""
-        pinned = [(start, start + each.nbytes) for start, each in list(self.pinned.items())]
-        return all(any(low <= start and end <= high for low, high in pinned) for start, end in list(self._host_arrays.values()))
+        """Return whether a pool is pinned, which happens in the background, and no copy has used pageable memory."""
+        return bool(self.pinned) and not self.num_bytes["pageable"]
+
+    def _count_bytes(self, copy):
+        _, starts, sizes = copy.build_extents()
+        counts = {"pageable": int(sizes.sum())}
+        for kind, arrays in (("pinned", list(self.pinned.values())), ("bounced", self._buffers)):
+            lows = np.array([each.ctypes.data for each in arrays], np.int64)[:, None]
+            highs = lows + np.array([each.nbytes for each in arrays], np.int64)[:, None]
+            overlaps = np.minimum(highs, starts + sizes) - np.maximum(lows, starts)
+            counts[kind] = int(np.maximum(overlaps, 0).sum())
+            counts["pageable"] -= counts[kind]
+        with self._lock:
+            self.num_bytes.update(counts)
 
     def _view(self, pages, name):
         pages = np.asarray(pages)

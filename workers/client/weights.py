@@ -31,9 +31,10 @@ from kvferry.workers.client.memory.aliasing import require_no_conflicts, require
 from kvferry.workers.client.memory.arrays import (
     Array,
     bind_thread,
+    copy_device_tensor,
     count_threads,
     from_bytes,
-    record_events,
+    is_on_host,
     to_bytes,
     view_as,
     wait_for,
@@ -111,12 +112,13 @@ class Weights(Mapping[str, Array]):
             self._get_stream().copy(entry.offset, to_bytes(tensor), to_stream=False)
         elif isinstance(tensor, np.ndarray):
             tensor[...] = self._read_bytes(entry).view(tensor.dtype).reshape(entry.shape)
-        else:
+        elif tensor.is_cpu:
             import torch
 
             with torch.inference_mode():
                 tensor.copy_(self._read(entry, as_torch=True))
-            wait_for(record_events([tensor]))
+        else:
+            _copy_device_tensor(self._get_stream(), entry.offset, tensor, to_stream=False)
 
     def _get_stream(self) -> BlockStream:
         if self._stream is None:
@@ -238,7 +240,17 @@ def _join(attachment: Attachment, holds: Sequence[Hold]) -> BlockStream:
 
 
 def _write(stream: BlockStream, offset: int, tensor: Array) -> None:
-    stream.copy(offset, to_bytes(tensor), to_stream=True)
+    if is_on_host(tensor):
+        stream.copy(offset, to_bytes(tensor), to_stream=True)
+    else:
+        _copy_device_tensor(stream, offset, tensor, to_stream=True)
+
+
+def _copy_device_tensor(stream: BlockStream, offset: int, tensor: Array, *, to_stream: bool) -> None:
+    def copy_host(start: int, pinned: Bytes) -> None:
+        stream.copy(offset + start, pinned, to_stream=to_stream)
+
+    copy_device_tensor(tensor, copy_host, to_host=to_stream)
 
 
 def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[DeviceEvent]) -> None:

@@ -33,8 +33,8 @@ _MAX_SMALL_DESCRIPTORS = 32  # Up to this many small DMA copies cost less than l
 # Bounds the device memory of a gathered copy's temporary buffer and row indices. One block is always allowed, even if larger.
 _MAX_GATHER_BYTES = 32 << 20
 _WORD_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-# Pinning a chunk of this size stalls the process's other CUDA calls for about 7 ms. Copies are split at chunk boundaries.
-_PIN_CHUNK_BYTES = 64 << 20
+# Pinning a chunk of this size stalls the process's other CUDA calls for about 3 ms. Copies are split at chunk boundaries.
+_PIN_CHUNK_BYTES = 32 << 20
 _CopyExtents = Callable[[Indices, Indices, Indices], None]
 
 
@@ -70,7 +70,7 @@ class TorchDevice(Device):
 
     def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:
         """Queue a copy on the current stream, with one gather or scatter per layer and run of consecutive slots."""
-        blocks = torch.from_numpy(np.array(copy.blocks, np.int64)).to(self._device)
+        blocks = upload(np.array(copy.blocks, np.int64), self._device)
         runs = np.transpose(PageCopy((), range(len(blocks)), (), copy.slots).find_runs()).tolist()
         for pages, host in zip(copy.device, map(torch.from_numpy, copy.host), strict=True):
             max_rows = max(1, _MAX_BUFFER_BYTES // host.shape[1])
@@ -78,10 +78,15 @@ class TorchDevice(Device):
                 indices = blocks[first : first + count]
                 chunks = host[slot : slot + count]
                 for index, rows in zip(torch.split(indices, max_rows), torch.split(chunks, max_rows), strict=True):
-                    if to_host:
-                        rows.copy_(pages.index_select(0, index), non_blocking=rows.is_contiguous())
-                    else:
-                        pages.index_copy_(0, index, rows.to(self._device, non_blocking=rows.is_contiguous()))
+                    gathered = pages.index_select(0, index) if to_host else pages.new_empty(rows.shape)
+                    _copy_with_torch(rows, gathered, to_host, self.pin_chunk_bytes)
+                    if not to_host:
+                        pages.index_copy_(0, index, gathered)
+
+    def allocate_pinned(self, nbytes: int) -> Bytes | None:
+        return (
+            None if self._device.type == "cpu" else torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
+        )
 
     def pin(self, memory: Bytes) -> None:
         raise RuntimeError(f"kvferry has no adapter that pins memory for {self._device.type} devices")
@@ -365,13 +370,23 @@ def _copy_buffer(
     for band, address, stride in zip(buffer, bands.host.tolist(), bands.host_strides.tolist(), strict=True):
         for first, slot, count in runs:
             host = torch.from_numpy(view_host_memory(address + slot * stride, (count, nbytes), (stride, 1)))
-            pairs = [(host, band[first : first + count])]
-            # Copy contiguous parts separately, because torch would pass a strided copy through slow pageable memory.
-            if is_contiguous := host.is_contiguous():
-                parts = split_at_chunks(host.data_ptr(), host.nbytes, chunk_bytes)
-                pairs = [(host.view(-1)[part], band[first : first + count].view(-1)[part]) for part in parts]
-            for target, source in pairs if to_host else map(reversed, pairs):
-                target.copy_(source, non_blocking=is_contiguous)
+            _copy_with_torch(host, band[first : first + count], to_host, chunk_bytes)
+
+
+def _copy_with_torch(host: torch.Tensor, device: torch.Tensor, to_host: bool, chunk_bytes: int) -> None:
+    """Queue a copy between rows of pinned host memory and a contiguous device tensor, split at the edges of pinned chunks."""
+    if host.is_contiguous():
+        for part in split_at_chunks(host.data_ptr(), host.nbytes, chunk_bytes):
+            pair = host.view(-1)[part], device.view(-1)[part]
+            target, source = pair if to_host else pair[::-1]
+            target.copy_(source, non_blocking=True)
+        return
+    # torch would pass strided rows through a temporary tensor in pageable memory, so use a pinned one.
+    packed = torch.empty(host.shape, dtype=host.dtype, device="cpu", pin_memory=not device.is_cpu)
+    if to_host:
+        host.copy_(packed.copy_(device))
+    else:
+        device.copy_(packed.copy_(host), non_blocking=True)
 
 
 # This LRU cache is large, because a client that sends KV layer by layer needs a separate entry for each layer.

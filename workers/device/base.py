@@ -67,6 +67,10 @@ class Device(ABC):
     def unpin(self, memory: Bytes) -> None:
         """Unregister host memory that :meth:`pin` has registered for DMA."""
 
+    def allocate_pinned(self, nbytes: int) -> Bytes | None:
+        """Return new pinned host memory, which is freed with the array, or None if the device has no use for any."""
+        return None
+
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
         """Return a dma-buf descriptor, which the caller must close, and the offset of the flat tensor ``memory`` in it."""
         raise RuntimeError("this device cannot export a dma-buf")

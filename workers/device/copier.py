@@ -2,6 +2,8 @@
 
 A copy enters its side stream only once the event that it depends on has completed. Waiting inside the stream instead would hold
 up the copies behind it for a whole prefill step, and the copy could no longer be cancelled.
+
+The device copies a block directly if all its host pages are pinned. Other blocks pass through ``bounce`` buffers.
 """
 
 from __future__ import annotations
@@ -12,10 +14,14 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
+import numpy as np
+import numpy.typing as npt
+
 from kvferry.errors import InternalError
 from kvferry.workers.device.base import Device, DeviceEvent
+from kvferry.workers.device.bounce import PageBouncer
 from kvferry.workers.device.pages import Bytes, PageCopy
-from kvferry.workers.device.pinning import PinnedRange
+from kvferry.workers.device.pinning import PinnedRange, StoreMemory
 from kvferry.workers.session.tasks import await_or_stop
 
 __all__ = ["Copier", "finish_copy"]
@@ -34,6 +40,7 @@ class Copier:
         self._waiter = ThreadPoolExecutor(1, "kvferry-event")
         self._threads = {True: ThreadPoolExecutor(1, "kvferry-download"), False: ThreadPoolExecutor(1, "kvferry-upload")}
         self._copying = {True: threading.Lock(), False: threading.Lock()}
+        self._bouncers = {to_host: PageBouncer(device, to_host=to_host) for to_host in (True, False)}
         self._ranges_lock = threading.Lock()
         self._pinned: dict[int, PinnedRange] = {}  # The pinned ranges of host memory, by start address.
         # Host memory ranges that are no longer used, but whose unpinning may not have finished.
@@ -61,11 +68,14 @@ class Copier:
                 return future
         return self.download(PageCopy((), (), (), ()), event)
 
-    def start_pinning(self, memory: Bytes) -> PinnedRange:
-        """Pin host memory in the background, until it is unpinned or :meth:`close` is called. Copies may use it meanwhile."""
+    def start_pinning(self, memory: Bytes, store: StoreMemory | None = None) -> PinnedRange:
+        """Pin host memory in the background, until it is unpinned or :meth:`close` is called. Copies may use it meanwhile.
+
+        Pass ``store`` if the memory belongs to a store pool.
+        """
         with self._ranges_lock:
             if (pinned := self._pinned.get(memory.ctypes.data)) is None:
-                pinned = PinnedRange(self.device, memory, self._pause_copies, list(self._released))
+                pinned = PinnedRange(self.device, memory, self._pause_copies, list(self._released), store)
             self._pinned[memory.ctypes.data] = pinned
         return pinned
 
@@ -74,7 +84,7 @@ class Copier:
         self._release(memory.ctypes.data)
 
     def pin(self, memory: Bytes) -> bool:
-        """Pin host memory and wait until that is done. Return False, with a warning, if some of the memory stays pageable."""
+        """Pin host memory and wait until that is done. Return False, with a warning, if some of the memory stays unpinned."""
         return self.start_pinning(memory).wait()
 
     def unpin(self, memory: Bytes) -> None:
@@ -83,7 +93,7 @@ class Copier:
         self._wait_until_unpinned()
 
     def close(self) -> None:
-        """Wait for all copies and unpin all memory."""
+        """Wait for all copies and unpin all memory. A store's unpinning, which can take many seconds, ends in the background."""
         for thread in (self._waiter, *self._threads.values()):
             thread.shutdown()
         for address in list(self._pinned):
@@ -98,12 +108,29 @@ class Copier:
 
     def _wait_until_unpinned(self) -> None:
         for each in self._released:
-            each.wait()
+            if not each.is_store:
+                each.wait()
 
     @contextmanager
     def _pause_copies(self) -> Iterator[None]:
         with self._copying[True], self._copying[False]:
             yield
+
+    def _copy(self, copy: PageCopy, *, to_host: bool) -> None:
+        """Perform a validated copy. The caller holds the direction's lock, so no chunk is pinned or unpinned meanwhile."""
+        with self._ranges_lock:
+            ranges = list(self._pinned.values())
+        bounds = copy.measure().host_bounds
+        if any(each.has_pinned(*bounds) for each in ranges):
+            self.device.start_copy(copy, to_host=to_host).synchronize()
+        elif not ranges:
+            self._bouncers[to_host].copy(copy)
+        else:
+            is_pinned = _find_pinned_blocks(copy, ranges)
+            if is_pinned.any():
+                self.device.start_copy(copy.select(is_pinned), to_host=to_host).synchronize()
+            if not is_pinned.all():
+                self._bouncers[to_host].copy(copy.select(~is_pinned))
 
     def _submit(self, copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> Future[None]:
         future: Future[None] = Future()
@@ -119,7 +146,7 @@ class Copier:
                 copy.validate()
                 if len(copy.blocks) and copy.device:
                     with self._copying[to_host]:
-                        self.device.start_copy(copy, to_host=to_host).synchronize()
+                        self._copy(copy, to_host=to_host)
             except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
                 future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
             else:
@@ -140,6 +167,17 @@ class Copier:
         else:
             self._waiter.submit(run_later)
         return future
+
+
+def _find_pinned_blocks(copy: PageCopy, ranges: list[PinnedRange]) -> npt.NDArray[np.bool_]:
+    """Return, for each block of ``copy``, whether all its host pages are pinned."""
+    spans = copy.measure().spans
+    starts = spans.host[:, None] + spans.host_strides[:, None] * np.asarray(copy.slots, np.int64)
+    ends = starts + spans.sizes[:, None]
+    is_pinned = np.zeros(len(copy.slots), bool)
+    for each in ranges:
+        is_pinned |= each.find_pinned(starts, ends).all(axis=0)
+    return is_pinned
 
 
 async def finish_copy(future: Future[None]) -> None:

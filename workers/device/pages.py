@@ -133,11 +133,16 @@ def find_rows(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Geometry:
-    """The addresses, strides and lengths of a copy's device and host arrays."""
+    """The addresses, strides and lengths of a copy's device and host arrays.
+
+    Attributes:
+        host_bounds: The lowest address of all host slots, and the address after their highest.
+    """
 
     spans: Spans
     num_blocks: int
     num_slots: int
+    host_bounds: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +182,12 @@ class PageCopy:
             entry = _geometries[key] = _measure(self.device, self.host), [weakref.ref(each, forget) for each in arrays]
         return entry[0]
 
+    def select(self, is_chosen: npt.NDArray[np.bool_]) -> PageCopy:
+        """Return the copy of those blocks for which ``is_chosen`` is true."""
+        blocks = np.asarray(self.blocks, np.int64)[is_chosen]
+        slots = np.asarray(self.slots, np.int64)[is_chosen]
+        return PageCopy(self.device, blocks, self.host, slots)
+
     def find_runs(self) -> tuple[Indices, Indices, Indices]:
         """Return the first block, first slot and length of each run in which both blocks and slots are consecutive."""
         blocks = np.asarray(self.blocks, np.int64)
@@ -207,7 +218,11 @@ def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:
     # on the host.
     firsts = np.flatnonzero(np.append(True, (np.diff(table[:, :4], axis=0) != table[:-1, 4:] * (1, 0, 1, 0)).any(axis=1)))
     spans = Spans._make([*table[firsts, :4].T, np.add.reduceat(table[:, 4], firsts)])
-    return Geometry(spans, min(map(len, device)), min(map(len, host)))
+    num_slots = min(map(len, host))
+    last_slots = spans.host + (num_slots - 1) * spans.host_strides
+    host_start = np.minimum(spans.host, last_slots).min()
+    host_end = (np.maximum(spans.host, last_slots) + spans.sizes).max()
+    return Geometry(spans, min(map(len, device)), num_slots, (int(host_start), int(host_end)))
 
 
 def locate_array(pages: DevicePages) -> tuple[int, ...]:

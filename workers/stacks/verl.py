@@ -22,6 +22,7 @@ from verl.utils.device import get_device_name, get_torch_device
 from kvferry import AsyncClient
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.workers.client.memory.arrays import move_tensor
 
 __all__ = ["KvferryCheckpointEngine"]
 
@@ -50,7 +51,7 @@ def _fill_buckets(weights: Iterable[tuple[str, torch.Tensor]], max_bytes: int) -
             yield bucket
             bucket = {}
             num_bytes = 0
-        bucket[name] = tensor.detach().to("cpu", copy=True)  # The trainer may reuse the memory for its next tensor.
+        bucket[name] = move_tensor(tensor, "cpu")  # The trainer may reuse the memory for its next tensor.
         num_bytes += tensor.nbytes
     if bucket:
         yield bucket
@@ -181,7 +182,7 @@ class KvferryCheckpointEngine(CheckpointEngine):
                 async with self._client.open_weights(handle) as bucket:
                     board.post(bucket.handle)
                     for name in bucket:
-                        yield name, bucket.view(name, "torch").to(device, copy=True)
+                        yield name, move_tensor(bucket.view(name, "torch"), device)
             board.post(_END)
 
     async def _wait_for_workers(self, board: _Board) -> None:

@@ -79,7 +79,10 @@ def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEF
             yield Row("pinning", CheckState.OK, f"pinned an arena of {shown_bytes(nbytes)}")
         else:
             yield Row(
-                "pinning", CheckState.SLOW, "the arena cannot be pinned, so copies use pageable memory", "See docs/deploy/gpu.md."
+                "pinning",
+                CheckState.SLOW,
+                "the arena cannot be pinned, so the CPU copies all KV once more",
+                "See docs/deploy/gpu.md.",
             )
         host = arena.array[:nbytes].reshape(num_layers, num_slots, page_bytes)
         copy = _scatter(cache, host)

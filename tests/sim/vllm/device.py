@@ -82,7 +82,7 @@ class Copier:
             return future
         return self.download(PageCopy((), (), (), ()), event)
 
-    def start_pinning(self, _):
+    def start_pinning(self, *_):
         pass
 
     def start_unpinning(self, _):

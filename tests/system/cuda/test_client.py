@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from kvferry.errors import CancelledByCallerError
+from kvferry.workers.client.memory.arrays import move_tensor
+from kvferry.workers.device import bounce
 from tests.system.cuda.conftest import GPU, count, on_new_thread
 from tests.workers.conftest import connect, random_kv, start_sidecar  # noqa: F401 - fixtures
 
@@ -42,19 +44,42 @@ def test_aborted_handoff_frees_the_callers_cuda_event(connect):
         outgoing.result()
 
 
+@pytest.fixture(params=[16 << 20, 600], ids=["whole", "in pieces"])
+def _buffer_size(request, monkeypatch):
+    monkeypatch.setattr(bounce, "BUFFER_BYTES", request.param)
+
+
+@pytest.mark.usefixtures("_buffer_size")
 def test_weights_move_between_gpu_tensors(connect):
-    published = {name: torch.rand(64, 32).bfloat16() for name in ("first", "second")}
-    state = {name: torch.empty_like(tensor, device=GPU) for name, tensor in published.items()}
-    handle = on_new_thread(connect(None).publish_weights, "v1", {name: tensor.to(GPU) for name, tensor in published.items()})
+    shapes = {"matrix": (64, 32), "long rows": (2, 700), "scalar": (), "empty": (0, 4)}
+    published = {name: torch.rand(shape).bfloat16() for name, shape in shapes.items()}
+    sources = {name: tensor.to(GPU) for name, tensor in published.items()}
+    state = {name: torch.empty_like(tensor) for name, tensor in sources.items()}
+    sources["matrix"] = sources["matrix"].T.contiguous().T
+    state["long rows"] = state["long rows"].T.contiguous().T
+    num_pageable = count("blocking copy")
+    handle = on_new_thread(connect(None).publish_weights, "v1", sources)
     on_new_thread(connect(None).fetch_weights, handle, state)
+    assert count("blocking copy") == num_pageable
     assert all(torch.equal(state[name].cpu(), tensor) for name, tensor in published.items())
     assert not count("spinning event")
 
 
+@pytest.mark.usefixtures("_buffer_size")
+def test_tensor_is_moved_to_the_gpu_and_back_without_pageable_copies():
+    tensor = torch.rand(40, 30).bfloat16().T
+    assert torch.equal(move_tensor(move_tensor(tensor, str(GPU)), "cpu"), tensor)
+    assert not count("blocking copy")
+
+
+@pytest.mark.usefixtures("_buffer_size")
 def test_store_returns_the_bytes_of_gpu_tensors(connect):
     client = connect()
     expected = torch.from_numpy(random_kv(8))
-    loaded = torch.zeros_like(expected, device=GPU)
-    assert on_new_thread(client.put, range(8), expected.to(GPU)) == 8
+    stored = expected.to(GPU)
+    loaded = torch.zeros_like(stored)
+    num_pageable = count("blocking copy")
+    assert on_new_thread(client.put, range(8), stored) == 8
     assert on_new_thread(client.get_into, range(8), loaded) == 8
+    assert count("blocking copy") == num_pageable
     assert torch.equal(loaded.cpu(), expected)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from kvferry.workers.device import accelerator
+from kvferry.workers.device import accelerator, bounce
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy
@@ -79,8 +79,8 @@ def test_gpu_copies_are_correct_after_pinning_host_memory_fails(in_vllm, open_co
         assert not copier.pin(host)
         check_round_trip(copier, cache, host)
     assert count("cudaHostUnregister") == num_pinned
-    assert bool(count("pinned copy")) == bool(num_pinned)
-    assert count("pageable copy")
+    assert count("pinned copy")
+    assert not count("pageable copy")
     assert f"{host.nbytes - max(0, num_pinned * CHUNK_BYTES - 4096)} bytes cannot be pinned" in caplog.text
 
 
@@ -98,6 +98,33 @@ def test_gpu_copies_are_correct_while_host_memory_is_pinned_chunk_by_chunk(in_vl
         assert pinning.wait()
         copier.start_unpinning(host)
         check_round_trip(copier, cache, host)
+    assert not count("pageable copy")
+
+
+@pytest.mark.parametrize("has_vllm", [True, False])
+@pytest.mark.parametrize("buffer_bytes", [4 * BLOCK_BYTES, BLOCK_BYTES, 20_000])
+def test_unpinned_memory_is_bounced_in_pieces(request, open_copier, cache, host, monkeypatch, has_vllm, buffer_bytes):
+    if has_vllm:
+        request.getfixturevalue("in_vllm")
+    monkeypatch.setattr(bounce, "BUFFER_BYTES", buffer_bytes)
+    with open_copier() as copier:
+        check_round_trip(copier, cache, host)
+    assert count("pageable copy") == 0
+    assert count("blocking copy") == 1  # The test itself reads the cache.
+
+
+def test_strided_rows_without_vllm_avoid_torchs_pageable_temporary(open_copier, host):
+    rows = host.reshape(-1, 3000)[:, 1000:2000]  # the pages of one of three layers
+    cache = torch.empty(rows.shape, dtype=torch.uint8, device=GPU)
+    host[:] = expected = np.random.default_rng(0).integers(0, 256, host.shape, np.uint8)
+    copy = PageCopy([cache], range(len(rows)), [rows], range(len(rows)))
+    with open_copier() as copier:
+        assert copier.pin(host)
+        copier.upload(copy, copier.device.record_event()).result()
+        rows[:] = 0
+        copier.download(copy, copier.device.record_event()).result()
+    assert np.array_equal(host, expected)
+    assert not count("blocking copy")
 
 
 def test_strided_rows_use_2d_copies_that_stay_within_pinned_chunks(in_vllm, open_copier, host):

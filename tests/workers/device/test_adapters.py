@@ -76,10 +76,10 @@ def test_copy_changes_exactly_the_requested_pages(run_copy, on_device, on_host, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("cache", "max_descriptors", "max_kernels"), [("block-major", 206, 0), ("layer-major", 7, 5), ("separate K and V", 7, 5)]
+    ("cache", "max_descriptors", "max_kernels"), [("block-major", 208, 0), ("layer-major", 9, 5), ("separate K and V", 9, 5)]
 )
 def test_copy_of_scattered_blocks_needs_few_copy_descriptors(monkeypatch, cache, max_descriptors, max_kernels):
-    """128 MiB of Llama-70B at TP8 are 16,320 pages of 8 KiB, or twice as many on SGLang. Pinned chunks split two extents."""
+    """128 MiB of Llama-70B at TP8 are 16,320 pages of 8 KiB, or twice as many on SGLang. Pinned chunks split four extents."""
     is_split = cache == "separate K and V"
     num_blocks = 256
     calls = Counter()

@@ -1,5 +1,6 @@
 """Pinning stays within the device memory that the engine leaves for page tables."""
 
+import logging
 import re
 from contextlib import closing
 from types import SimpleNamespace
@@ -15,9 +16,10 @@ GIB = 1 << 30
 
 
 @pytest.fixture
-def pin(monkeypatch):
+def pin(monkeypatch, caplog):
     """Return a function that pins a pool whose memory does not exist, and returns the number of pinned GiB."""
     monkeypatch.setattr(pinning, "prefault", lambda _: None)
+    caplog.set_level(logging.INFO, "kvferry.workers.features")
 
     def pin_pool(num_gib, budget=None):
         device = EmulatedDevice()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -149,7 +149,7 @@ def bind_thread(array: Array) -> None:
 
 def record_events(arrays: Iterable[Array]) -> list[DeviceEvent]:
     """Record and return an event on each device of ``arrays``. It completes after the work that this thread has queued there."""
-    by_device = {array.device: array for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
+    by_device = {array.device: array for array in arrays if not is_on_host(array)}
     return [_DeviceEvent(device, device.record_event()) for device in map(open_device, by_device.values())]
 
 
@@ -169,17 +169,46 @@ def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> N
     if isinstance(dst, np.ndarray) and isinstance(src, np.ndarray):
         _copy_host_rows(dst, dst_rows, src, src_rows)
         return
+    from kvferry.workers.device.tensor_copies import copy_tensor_rows
+
+    def drain(chosen: slice, pinned: npt.NDArray[Any]) -> None:
+        _copy_host_rows(dst, dst_rows[chosen], pinned, np.arange(len(pinned)))
+
+    def fill(chosen: slice, pinned: npt.NDArray[Any]) -> None:
+        _copy_host_rows(pinned, np.arange(len(pinned)), src, src_rows[chosen])
+
+    if isinstance(dst, np.ndarray):
+        copy_tensor_rows(src, src_rows, drain, to_host=True)
+    else:
+        copy_tensor_rows(dst, dst_rows, fill, to_host=False)
+
+
+def is_on_host(array: Array) -> bool:
+    return isinstance(array, np.ndarray) or bool(array.is_cpu)
+
+
+def copy_device_tensor(tensor: Array, copy_host: Callable[[int, Bytes], None], *, to_host: bool) -> None:
+    """Call :func:`kvferry.workers.device.tensor_copies.copy_tensor`, whose module imports torch."""
+    from kvferry.workers.device.tensor_copies import copy_tensor
+
+    copy_tensor(tensor, copy_host, to_host=to_host)
+
+
+def move_tensor(tensor: Array, device: str) -> Array:
+    """Return a contiguous copy of a torch tensor on ``device``. Either the tensor or the copy must be in host memory."""
     import torch
 
-    bind_thread(dst if isinstance(src, np.ndarray) else src)
-    # Copy in bounded steps, because engines leave little device memory for the temporary tensor.
-    step = max(1, (16 << 20) // src[0].nbytes)
-    with torch.inference_mode():
-        for first in range(0, len(src_rows), step):
-            rows = src[src_rows[first : first + step].tolist()]
-            moved = torch.from_numpy(rows).to(dst.device) if isinstance(rows, np.ndarray) else rows.cpu().numpy()
-            dst[dst_rows[first : first + step].tolist()] = moved
-    wait_for(record_events([dst]))
+    moved = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+    if tensor.is_cpu and moved.is_cpu:
+        return moved.copy_(tensor.detach())
+    host = to_bytes(tensor if tensor.is_cpu else moved)
+
+    def copy_host(offset: int, pinned: Bytes) -> None:
+        part = host[offset : offset + len(pinned)]
+        copy_bytes(*((part, pinned) if moved.is_cpu else (pinned, part)))
+
+    copy_device_tensor(moved if tensor.is_cpu else tensor, copy_host, to_host=moved.is_cpu)
+    return moved
 
 
 def _copy_host_rows(dst: npt.NDArray[Any], dst_rows: Indices, src: npt.NDArray[Any], src_rows: Indices) -> None:
