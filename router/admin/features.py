@@ -18,7 +18,7 @@ import msgspec
 
 from kvferry.clock import Clock
 from kvferry.common.pacing import gather_paced
-from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport
+from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport, OptionalFeature
 from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError
 from kvferry.router.admin.events import EventLog
@@ -36,6 +36,7 @@ _TICK_SECONDS = 0.5
 _POLL_SECONDS = 10.0
 _FAULT_POLL_SECONDS = 1.0  # Most faults, such as a restart of the sidecar, pass quickly.
 _TIMEOUT_SECONDS = 5.0
+_FEED_GRACE_SECONDS = 10.0  # A feed that has broken is reopened several times in this time.
 _MAX_INSTANCES_AT_FULL_RATE = 64
 _MAX_SLOWDOWN = 6.0
 _MAX_NAMED_INSTANCES = 3
@@ -44,11 +45,18 @@ _RECORDS_PER_SLICE = 256
 
 @dataclass(slots=True)
 class _Schedule:
-    """When to poll an instance. It is also polled once ``state`` changes, which suggests a restart."""
+    """When to poll an instance. It is also polled once ``state`` changes, which suggests a restart.
+
+    Attributes:
+        polled: The features that were off at the last poll.
+        feed_fault_at: Since when the router has failed to follow its cache while it was ready.
+    """
 
     due_at: float = -math.inf
     state: object = None
     is_polling: bool = False
+    polled: tuple[FeatureOff, ...] = ()
+    feed_fault_at: float = math.inf
 
 
 class FeatureTracker:
@@ -83,10 +91,16 @@ class FeatureTracker:
             state = (record, monitor.features, monitor.features_left_out, monitor.reset_at, monitor.has_rust_frontend)
             if record is None or not record.is_ready:
                 schedule.due_at = -math.inf
-                if record is not None:  # It may return with other settings.
+                schedule.polled = ()  # It may return with other settings.
+                schedule.feed_fault_at = math.inf
+                if record is not None:
                     record.features_off = ()
-            elif not schedule.is_polling and (now >= schedule.due_at or state != schedule.state):
-                self._schedules[monitor] = _Schedule(now + _POLL_SECONDS * self._get_slowdown(), state, is_polling=True)
+                continue
+            self._update_record(backend, monitor, record)  # A proxy that breaks the feed may also fail the polls.
+            if not schedule.is_polling and (now >= schedule.due_at or state != schedule.state):
+                schedule.due_at = now + _POLL_SECONDS * self._get_slowdown()
+                schedule.state = state
+                schedule.is_polling = True
                 due.append((monitor, record))
         if due:
             _ = tasks.create_task(gather_paced(lambda each: self._poll(backend, *each), due))
@@ -112,15 +126,28 @@ class FeatureTracker:
             is_audited=backend.sampler is not None and self.requires_audits,
             left_out=monitor.features_left_out,
         )
-        features_off = list_features_off(seen)
+        schedule = self._schedules[monitor]
+        schedule.polled = list_features_off(seen)
+        self._update_record(backend, monitor, record)
+        if report is not None and not all(each.expected for each in report.off):
+            schedule.due_at = min(schedule.due_at, self._clock.now() + _FAULT_POLL_SECONDS)
+
+    def _update_record(self, backend: ProxyBackend[Any], monitor: ProxyMonitor, record: Record) -> None:
+        """Combine the last poll with the state of the instance's cache feed, and report what is new."""
+        now = self._clock.now()
+        schedule = self._schedules[monitor]
+        features_off = schedule.polled
+        fault = monitor.explain_cache_fault() if backend.history is not None else ""
+        schedule.feed_fault_at = min(schedule.feed_fault_at, now) if fault else math.inf
+        if now - schedule.feed_fault_at >= _FEED_GRACE_SECONDS:
+            features_off = (FeatureOff(OptionalFeature.CACHE_FEED, fault), *features_off)
+        if features_off == record.features_off:
+            return
         label = record.instance.label
         for message in _describe((label, each) for each in features_off if each not in record.features_off):
             log.warning("%s", message)
             self._events.add("instance", "warning", label, message, subject=message)
         record.features_off = features_off
-        if report is not None and not all(each.expected for each in report.off):
-            schedule = self._schedules[monitor]
-            schedule.due_at = min(schedule.due_at, self._clock.now() + _FAULT_POLL_SECONDS)
 
 
 def list_feature_warnings(records: Iterable[Record]) -> list[str]:

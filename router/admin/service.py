@@ -37,6 +37,7 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
 from kvferry.router.admin.findings import Findings
 from kvferry.router.admin.health import HealthTracker, describe_rejected_key
+from kvferry.router.admin.hit_warnings import HistoryWatch, describe_lost_hits, list_lookup_warnings
 from kvferry.router.admin.link_reports import create_link_monitor
 from kvferry.router.admin.operations import OperationLog
 from kvferry.router.admin.privacy import conceal, needs_admin
@@ -56,6 +57,7 @@ from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
 from kvferry.router.audit.sampling import ContinuousAudit, choose_rate
 from kvferry.router.backends.combined import CombinedBackend
+from kvferry.router.backends.proxy.mirrors.faults import is_loss
 from kvferry.router.misses.causes import Cause
 from kvferry.router.shared.state import DAY
 from kvferry.security import get_credentials, list_warnings
@@ -224,6 +226,8 @@ class AdminService:
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics, cluster.shared)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
+        self._histories = HistoryWatch(backend.vllm), HistoryWatch(backend.sglang)
+        self._indexes = backend.vllm.prefixes.index, backend.sglang.prefixes.index, backend.reference.index
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
         admission.on_finish = self._record_request
         cluster.peers.count_own_requests = lambda: len(admission.running)
@@ -237,6 +241,8 @@ class AdminService:
             self._track_slow_paths()
             self.traffic.track()
             self._duties.track()
+            for history in self._histories:
+                history.track(self._clock.now())
             await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
 
     async def close(self) -> None:
@@ -389,7 +395,8 @@ class AdminService:
         expiries = list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures
-        features = list_feature_warnings(self._registry.records.values())
+        features_off = list_feature_warnings(self._registry.records.values())
+        features = [each for each in features_off if not is_loss(each)]
         notices = (*self.withdrawer.list_warnings(), *self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
         described = await overview.describe_members(members)
         response = overview.describe_cluster(
@@ -404,6 +411,10 @@ class AdminService:
             shared=self._shared,
         )
         response.warnings.extend(self.traffic.list_warnings())
+        response.warnings.extend(map(describe_lost_hits, filter(is_loss, features_off)))
+        response.warnings.extend(list_lookup_warnings(self._indexes))
+        for history in self._histories:
+            response.warnings.extend(history.list_warnings(self._clock.now()))
         response.warnings.extend(list_split_warnings(self._list_splits()))
         pools = self._scheduler.pools.pools
         response.warnings.extend(list_speed_warnings(pools, self._clock.now()))

@@ -45,6 +45,11 @@ class RoutingHistory:
     def __init__(self, max_prefixes: int = 200_000) -> None:
         self._instances = RecentHashes[tuple[str, ...]](max_prefixes)
 
+    @property
+    def generation(self) -> int:
+        """How often half of the table has filled up. A prefix is forgotten in the second generation after its last use."""
+        return self._instances.generation
+
     def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
         """Return the fraction of the prompt that each instance has received before."""
         hits: dict[str, float] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence
 
 from kvferry.clock import Clock
@@ -28,6 +29,9 @@ _MAX_KEYS = 256
 _MAX_ERROR_OF_REST = 1 / 16
 _MAX_ERROR_OF_PROMPT = 1 / 64
 _PAUSE_SECONDS = 5.0
+# This many pauses within this time are a fault, which a restart of the directory is not.
+_MIN_PAUSES = 4
+_FAULT_SECONDS = 60.0
 
 
 class Index:
@@ -38,6 +42,13 @@ class Index:
         self._clock = clock
         self._may_hang = type(directory) is not EmbeddedDirectory  # A timer would cost more than a lookup in this process.
         self._paused_until = float("-inf")
+        self._pauses = deque[tuple[float, str]](maxlen=_MIN_PAUSES)  # When each began, and why.
+
+    def find_fault(self) -> str:
+        """Return why lookups have been paused repeatedly of late, or ""."""
+        if len(self._pauses) < _MIN_PAUSES or self._clock.now() - self._pauses[0][0] > _FAULT_SECONDS:
+            return ""
+        return self._pauses[-1][1]
 
     async def shares(self, keys: Sequence[BlockKey]) -> Mapping[NodeAddress, float]:
         """Return the fraction of ``keys`` that each node caches, omitting nodes that cache none.
@@ -64,6 +75,7 @@ class Index:
         now = self._clock.now()
         if now >= self._paused_until:  # Concurrent lookups fail together; log once.
             self._paused_until = now + _PAUSE_SECONDS
+            self._pauses.append((now, why))
             log.warning("prefix lookups are paused; routing by load only: %s", shown(seconds=_PAUSE_SECONDS, directory=why))
 
 

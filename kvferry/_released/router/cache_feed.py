@@ -14,6 +14,7 @@ from kvferry.errors import KvferryError
 from kvferry.keys import NO_NAMESPACE
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.backends.proxy.mirrors.faults import describe_error, describe_status
 from kvferry.router.fleet.engine_cache import EngineCache
 
 __all__ = ["PolledMirror", "list_endpoints"]
@@ -46,13 +47,19 @@ class PolledMirror(CacheMirror):
 
     async def _subscribe(self) -> None:
         cursor = ""
+        has_worked = False
         while True:
             try:
                 async with asyncio.timeout(_TIMEOUT_SECONDS):
                     status, body = await self._client.fetch(f"{self.endpoint}&after={cursor}", self._client.key.get_headers())
                 changes = _decode(body) if status == 200 else None
-            except (KvferryError, TimeoutError, msgspec.DecodeError):  # The health check reports an instance that is down.
+                has_worked |= changes is not None
+                has_no_feed = status == 404 and not has_worked  # The scheduler has none.
+                self.fault = "" if changes or has_no_feed else describe_status(status)
+            except (KvferryError, TimeoutError, msgspec.DecodeError) as error:
                 changes = None
+                has_worked = False
+                self.fault = describe_error(error)
             if changes is None:
                 self._stop()
             else:

@@ -29,10 +29,13 @@ log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 3 << 14  # A subscription takes one, and its monitor two.
 _RECONNECT_SECONDS = 0.1
+_RETRY_SECONDS = 30.0  # After events that cannot be read.
 _HOST_TOPIC = "host="
 # After a late start, most evictions are of unknown blocks, and only a scan shows that.
 _SETTLE_SECONDS = 5.0
 _MAX_CHEAP_SCAN_BLOCKS = 1024
+_UNREACHABLE = "the port of its KV events is unreachable"
+_UNREADABLE = "its KV events are malformed"
 
 
 def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
@@ -68,10 +71,12 @@ class CacheMirror:
         cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
         is_delayed: Changes can arrive late.
         refused_at: The start of the last attempt, if the engine did not serve the endpoint.
+        fault: Why the cache cannot be followed now, as a clause about the instance. An idle engine is no fault.
     """
 
     is_delayed = False
     refused_at = -math.inf
+    fault = ""
 
     def __init__(self, endpoint: str, cache: EngineCache, *, has_copies: bool = True) -> None:
         self.endpoint = endpoint
@@ -85,6 +90,10 @@ class CacheMirror:
         self._has_copies = has_copies
         self._settling: asyncio.TimerHandle | None = None
         self._task = asyncio.create_task(self._run())
+
+    @property
+    def is_working(self) -> bool:
+        return self._cached.has_events and not self.fault
 
     def count_cached(self, hashes: Sequence[int]) -> int:
         """Return the number of leading blocks that are cached."""
@@ -108,17 +117,22 @@ class CacheMirror:
 
         context = zmq.asyncio.Context.instance()
         context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
-        self._cached.has_events = True  # This may be a restart.
-        try:
-            while True:
+        while True:
+            self._cached.has_events = True  # This may be a restart.
+            try:
                 with context.socket(zmq.SUB) as socket:  # Closing it discards the queued events of an engine that has exited.
                     await self._read_until_disconnected(socket)
+            except (zmq.ZMQError, msgspec.DecodeError, ValueError, LookupError, TypeError) as error:
+                if self.fault != _UNREADABLE:
+                    log.warning("cannot read the KV events at %s; using routing history instead: %r", self.endpoint, error)
+                self.fault = _UNREADABLE
+                self._stop()
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
                 # A restarted engine publishes nothing until it gets a request, so its sequence numbers would come too late.
                 self._clear(is_complete=False)
+                self.fault = _UNREACHABLE
                 await asyncio.sleep(_RECONNECT_SECONDS)
-        except (zmq.ZMQError, msgspec.DecodeError, ValueError, LookupError, TypeError) as error:
-            log.warning("cannot read the KV events at %s; using routing history instead: %r", self.endpoint, error)
-            self._stop()
 
     async def _read_until_disconnected(self, socket: Socket) -> None:
         import zmq
@@ -131,16 +145,27 @@ class CacheMirror:
         socket.tcp_keepalive_intvl = 5
         socket.tcp_keepalive_cnt = 3
         socket.subscribe(b"")
-        with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{uuid.uuid4()}") as disconnects:
-            reading = asyncio.create_task(self._read_events(socket))
+        self.fault = self.fault or _UNREACHABLE
+        changes = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+        with socket.get_monitor_socket(changes, f"inproc://{uuid.uuid4()}") as monitor:
+            tasks = [asyncio.create_task(self._read_events(socket)), asyncio.create_task(self._await_disconnect(monitor))]
             try:
                 socket.connect(self.endpoint)
-                await asyncio.wait([reading, asyncio.ensure_future(disconnects.poll())], return_when=asyncio.FIRST_COMPLETED)
-                if reading.done():
-                    reading.result()
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    task.result()
             finally:
-                reading.cancel()
+                for task in tasks:
+                    task.cancel()
                 socket.disable_monitor()  # ZeroMQ's I/O thread would block on an event for a closed monitor.
+
+    async def _await_disconnect(self, monitor: Socket) -> None:
+        import zmq
+        from zmq.utils.monitor import parse_monitor_message
+
+        while parse_monitor_message(await monitor.recv_multipart())["event"] != zmq.EVENT_DISCONNECTED:
+            if self.fault == _UNREACHABLE:
+                self.fault = ""
 
     async def _read_events(self, socket: Socket) -> None:
         import msgspec
@@ -157,6 +182,7 @@ class CacheMirror:
                 self._clear(is_complete=sequence == 0)
             expected = sequence + 1
             self._apply(*msgspec.msgpack.decode(payload)[1])
+            self.fault = ""
             del payload  # Free a large batch now, because the next one may not arrive soon.
             await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
 

@@ -20,6 +20,7 @@ from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.backends.proxy.mirrors.faults import describe_fallback, describe_loss
 from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
@@ -122,6 +123,7 @@ class ProxyMonitor:
         self._registry = registry
         self._scheduler = scheduler
         self._feed_refused_at = -math.inf
+        self._feed_fault = ""  # Why the feed was refused. This outlasts its mirror.
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
@@ -174,6 +176,15 @@ class ProxyMonitor:
         except (TimeoutError, OverloadedError):
             return None
         return True
+
+    def explain_cache_fault(self) -> str:
+        """Return why the router cannot follow the best source of its cache that the instance offers, or ""."""
+        mirror = self.mirror
+        if mirror is not None and mirror.is_working:
+            is_fallback = self._feed_fault and not isinstance(mirror.ranks[0], FeedMirror)
+            return describe_fallback(self._feed_fault, _FEED_RETRY_SECONDS) if is_fallback else ""
+        fault = self._feed_fault or (mirror.fault if mirror else "")
+        return describe_loss(fault) if fault else ""
 
     def request_step(self) -> None:
         """Have the next check advance ``progressed_after``, if an idle engine does not do so by itself."""
@@ -228,10 +239,16 @@ class ProxyMonitor:
     def _follow_feed(self, num_ranks: int) -> bool:
         """Subscribe to the feed of each rank, and return whether the instance serves them."""
         now = self._clock.now()
-        if self.mirror is not None:
-            self._feed_refused_at = max(self._feed_refused_at, self.mirror.ranks[0].refused_at)
-        was_refused = self.mirror is not None and self._feed_refused_at > max(self.reset_at, now - _FEED_RETRY_SECONDS)
-        if Feature.RUNS not in self.features or self.requires_key or was_refused:
+        mirror = self.mirror
+        if mirror is not None and isinstance(mirror.ranks[0], FeedMirror):
+            self._feed_refused_at = max(self._feed_refused_at, mirror.ranks[0].refused_at)
+            if mirror.fault or mirror.is_working:
+                self._feed_fault = mirror.fault
+        is_offered = Feature.RUNS in self.features and not self.requires_key
+        if not is_offered or self._feed_refused_at <= self.reset_at:
+            self._feed_fault = ""
+        was_refused = mirror is not None and self._feed_refused_at > max(self.reset_at, now - _FEED_RETRY_SECONDS)
+        if not is_offered or was_refused:
             return False
         create_mirror = partial(FeedMirror, self.client, self.instance.role, clock=self._clock, registry=self._registry)
         self._follow_events(list_feeds(num_ranks), create_mirror)

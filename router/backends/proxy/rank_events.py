@@ -32,6 +32,18 @@ class InstanceMirror:
     def is_complete(self) -> bool:
         return all(each.is_complete for each in self.ranks)
 
+    @property
+    def is_working(self) -> bool:
+        return all(each.is_working for each in self.ranks)
+
+    @property
+    def fault(self) -> str:
+        """Why the first rank that cannot be followed is lost, or ""."""
+        for rank, each in enumerate(self.ranks):
+            if each.fault:
+                return f"{each.fault} (rank {rank})" if len(self.ranks) > 1 else each.fault
+        return ""
+
     def count_cached(self, hashes: Sequence[int]) -> int:
         """Return the largest number of leading blocks that one rank caches."""
         return max(each.count_cached(hashes) for each in self.ranks)

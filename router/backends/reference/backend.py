@@ -53,7 +53,7 @@ class ReferenceBackend:
         self._registry = cluster.registry
         self._spawn = cluster.spawn
         self._cluster = cluster  # Only for the released attribute ``cluster``.
-        self._index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
+        self.index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
         self._tokenizers = tokenizers
         self._max_failovers = max_failovers
         self._instances: dict[str, Instance] = {}
@@ -87,7 +87,7 @@ class ReferenceBackend:
         """Create the run of a job. ``text`` creates each attempt's detokenizer; ``only`` forces one attempt on that pair."""
         return ReferenceRequest(
             job,
-            self._index,
+            self.index,
             text,
             idle_seconds,
             only,

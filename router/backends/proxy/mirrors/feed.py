@@ -16,6 +16,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client, EngineCrashedError
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.backends.proxy.mirrors.faults import describe_error, describe_status
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
@@ -70,6 +71,9 @@ class FeedMirror(CacheMirror):
         self._pacing = _pacings.setdefault(registry, _Pacing())
         self._next_number = 0
         self._has_warned = False
+        self._has_snapshot = False  # Of the current stream.
+        self._has_worked = False  # Since the instance was last down.
+        self._breaks_midway = False  # A snapshot alone then does not show that the fault has ended.
 
     async def _subscribe(self) -> None:
         retry_seconds = _MIN_RETRY_SECONDS
@@ -77,6 +81,7 @@ class FeedMirror(CacheMirror):
             async with self._pacing.connecting:
                 await asyncio.sleep(_CONNECT_SPACING_SECONDS)
             self._next_number = 0
+            self._has_snapshot = False
             started = self._clock.now()
             is_transient = await self._follow()
             if not (is_transient or self._next_number):
@@ -91,16 +96,25 @@ class FeedMirror(CacheMirror):
         try:
             async with asyncio.timeout(_SILENCE_SECONDS) as deadline:
                 with await self._client.open(path, self._client.key.get_headers()) as response:
-                    if response.status == 200:
-                        await self._read_frames(response, deadline)
-                    return response.status in (401, 429)
-        except (KvferryError, EngineCrashedError):  # The health check reports an instance that is down.
+                    if response.status != 200:
+                        self.fault = describe_status(response.status)
+                        return response.status in (401, 429)
+                    await self._read_frames(response, deadline)
+        except (KvferryError, EngineCrashedError) as error:
+            self.fault = describe_error(error)
+            self._has_worked = False
+            self._breaks_midway = False
             return True
         except (TimeoutError, msgspec.DecodeError, ValueError) as error:  # A proxy may wait for the end of the response.
             if not self._has_warned:
                 log.warning("cannot read the cache feed of %s: %r", self._client.name, error)
             self._has_warned = True
+            self.fault = describe_error(error)
+            self._breaks_midway = self._has_snapshot
             return False
+        if not self._has_snapshot:  # A scheduler that has no feed does this too, and then reports why itself.
+            self.fault = "its cache feed ends without a snapshot" if self._has_worked else ""
+        return False
 
     def _choose_interval(self) -> float:
         records = self._registry.records
@@ -120,11 +134,14 @@ class FeedMirror(CacheMirror):
                 if end > _LARGE_FRAME_BYTES:
                     async with self._pacing.applying:
                         await asyncio.sleep(0)
+                is_after_snapshot = self._has_snapshot
                 if end > LENGTH.size:
                     self._apply_update(_decode(buffer[LENGTH.size : end]))
                 elif self._next_number and not self._is_instance_ready():
                     # A server that embeds the engine may be waiting for this response to end, so that it can stop.
                     return
+                if is_after_snapshot or (self._has_snapshot and not self._breaks_midway):
+                    self.fault = ""
                 del buffer[:end]
 
     def _is_instance_ready(self) -> bool:
@@ -148,6 +165,8 @@ class FeedMirror(CacheMirror):
         cache.has_events = True
         self.block_size = update.block_tokens
         self.is_complete = update.is_complete and not update.has_more
+        self._has_snapshot |= not update.has_more
+        self._has_worked = True
         self.refused_at = -math.inf
         self.cleared_at = update.cleared_at + offset
         self.removed_at = update.removed_at + offset

@@ -101,7 +101,7 @@ class PrefixFinder:
         self._rng = rng
         self._spawn = spawn
         self._is_predictive = is_predictive
-        self._index = Index(directory, clock)
+        self.index = Index(directory, clock)
         self._tokenizer = Tokenizer(clock, engine)
         erased.listeners.append(self._tokenizer.forget_prompts)
         self._adapters = AdapterDigests(clock)
@@ -329,7 +329,7 @@ class PrefixFinder:
             extra_keys = [weights.encode(), adapter_digest]
         arguments = namespace, space.fingerprint, space.block_tokens, *shift_prompt(tokens, extra_keys, lookahead)
         keys = await offload(tokens.nbytes, hash_keys, *arguments)
-        found = await self._index.shares(keys)
+        found = await self.index.shares(keys)
         scale = len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.
         return keys, {
