@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.supervisor import restarting
+from kvferry.common.values import format_count
 from kvferry.common.waiting import wait_for_event
 from kvferry.control import DrainProgress
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -101,4 +102,8 @@ class Drain:
         caches = [each for node, each in self._migrations.items() if node.describe().worker] or [self._migrations[self._node]]
         num_blocks = sum(migration.blocks for migration in self._migrations.values())
         why = next((migration.why for migration in caches if migration.why), "")
-        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, self._node.drained.is_set())
+        is_done = self._node.drained.is_set()
+        if is_done and (num_left := sum(migration.count_left() for migration in self._migrations.values())):
+            left = f"{format_count(num_left, 'cached block')} left behind"
+            why = f"{left}: {why}" if why else left
+        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, is_done)

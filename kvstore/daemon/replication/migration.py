@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Sequence
+from itertools import takewhile
 from random import Random
 
 import grpc.aio
@@ -23,8 +24,11 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts, lease_prefix, name_copy, receiving, store_received
+from kvferry.kvstore.daemon.replication.drain_order import rank_ends
 from kvferry.kvstore.daemon.replication.peers import can_use, successors
 from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.pool.key_map import create_key_map
+from kvferry.kvstore.pool.prompts import keys_up_to
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.transport import TrafficClass
@@ -34,7 +38,9 @@ __all__ = ["Migration", "MigrationReceiver"]
 
 log = logging.getLogger(__name__)
 
-_PREFIX_SECONDS = 60.0
+# A prefix moves in steps, each with its own deadline. What has arrived when the drain ends is a shorter prefix, and still usable.
+_STEP_BYTES = 256 << 20
+_STEP_SECONDS = 60.0
 _POLL_SECONDS = 1.0
 _TRIES = 3
 _MAX_REFUSED = 8  # After the node that takes over the cache has rejected this many prefixes, the migration tries another node.
@@ -42,7 +48,7 @@ _MAX_CANDIDATES = 8
 
 
 class Migration:
-    """Sends a draining node's cached prefixes to another node.
+    """Sends a draining node's cached prefixes to another node, the most valuable first.
 
     Attributes:
         successor: The node that receives the blocks.
@@ -61,11 +67,18 @@ class Migration:
         self._node = node
         self._directory = directory
         self._random = random
-        self._moved: set[BlockKey] = set()  # The prefixes that have been migrated, each identified by the key of its last block.
+        self._delivered = create_key_map()  # The blocks that a successor has, whether or not it had them before.
+        self._finished = create_key_map()  # The last keys of the prefixes that have been migrated, or cannot be.
         # For each target node, the prefixes that it has rejected. Each prefix's last key maps to the reason.
         self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}
         self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
         self._prompts = 0
+
+    def count_left(self) -> int:
+        """Return the number of blocks in memory that no successor is known to have."""
+        store = self._node.store_or_none
+        num_stored = store.ask(lambda pool, _: len(pool.stored())) if store else 0
+        return max(0, num_stored - len(self._delivered))
 
     async def run(self) -> None:
         """Send this draining node's cached prefixes to another node, until cancelled or no node accepts more.
@@ -83,9 +96,14 @@ class Migration:
                     await asyncio.sleep(_POLL_SECONDS)
         except KvferryError as error:
             self.why = str(error)
+        except asyncio.CancelledError:
+            if self.moving:
+                self.why = self.why or "the drain has timed out"
+            raise
         finally:
             self.moving = False
-            log.info("cache migration finished: %s", logs.shown(blocks=self.blocks, to=self.successor, why=self.why or None))
+            fields = logs.shown(blocks=self.blocks, left=self.count_left(), to=self.successor, why=self.why or None)
+            log.info("cache migration finished: %s", fields)
 
     async def _try_successors(self) -> bool:
         """Try to migrate the cache to each candidate node in turn. Return False if a later retry may make progress."""
@@ -124,28 +142,32 @@ class Migration:
         """
         channel = rpc.connect(info.control)
         refused = self._refused.setdefault(info.address, {})
-        taken = 0
+        max_blocks = self.blocks + room
         max_refused = len(refused) + _MAX_REFUSED
+
+        def is_done(end: BlockKey) -> bool:
+            return end in self._finished or end in self._delivered or end in refused
+
         try:
-            while taken < room:
-                prompts = self._node.generation.store.stored_prompts(self._moved | refused.keys())
-                self.moving = bool(prompts or refused)
-                for prompt in prompts:
-                    if taken >= room:
+            while self.blocks < max_blocks:
+                ends = await rank_ends(self._node.generation.store.ask(lambda pool, _: pool), is_done)
+                self.moving = bool(ends or refused)
+                for end in ends:
+                    if self.blocks >= max_blocks:
                         break
                     try:
-                        taken += await self._move(prompt, channel, info.address)
+                        await self._move_in_steps(end, max_blocks, channel, info.address)
                     except OutOfBlocksError as error:
-                        refused[prompt[-1]] = self.why = str(error)
+                        refused[end] = self.why = str(error)
                     if len(refused) >= max_refused:
                         return False
                 # Only prefixes for which the target node had no room are left. Give up on that node for now, but forget its
                 # rejections, so that a later attempt offers those prefixes again.
-                if not prompts and refused:
+                if not ends and refused:
                     _, self.why = refused.popitem()
                     refused.clear()
                     return False
-                if not prompts:
+                if not ends:
                     await asyncio.sleep(_POLL_SECONDS)
         except KvferryError as error:
             log.warning("cache migration to a successor failed: %s", logs.shown(successor=info.address, error=error))
@@ -156,8 +178,22 @@ class Migration:
         self.why = "the migration reached its limit of half of the successor's free blocks"
         return True
 
-    async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> int:
-        """Migrate one prefix and return the number of blocks transferred."""
+    async def _move_in_steps(self, end: BlockKey, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress) -> None:
+        """Migrate the prefix whose last key is ``end``, or as much of it as brings :attr:`blocks` to ``max_blocks``."""
+        await asyncio.sleep(0)  # Thousands of prefixes in a row may need no call.
+        store = self._node.generation.store
+        keys = store.ask(lambda pool, _: keys_up_to(pool, end))
+        step = max(1, _STEP_BYTES // store.layout.block_bytes)
+        num_done = len(list(takewhile(self._delivered.__contains__, keys)))
+        while num_done < len(keys) and self.blocks < max_blocks:
+            num_done = min(num_done + step, len(keys))
+            await self._move(keys[:num_done], channel, target)
+            if keys[num_done - 1] not in self._delivered:
+                break
+        self._finished.put(end)
+
+    async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> None:
+        """Send the target those blocks of a prefix that it lacks."""
         self._prompts += 1
         request = name_copy("migration", self._node, self._prompts)
         owner = OwnerId(f"{request}/source")
@@ -166,11 +202,10 @@ class Migration:
         missing = 0
         with lease_prefix(self._node, owner, keys) as stored:
             if not stored or self._node.gate.find_unnamed_tenant(keys[0]):  # An erase would miss such a copy.
-                self._moved.add(keys[-1])
-                return 0
+                return
             namespace, stamp = self._node.gate.describe_chain(keys[0])
-            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS, namespace, stamp)
-            async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
+            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _STEP_SECONDS, namespace, stamp)
+            async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _STEP_SECONDS, str(target))) as tickets:
                 # The target node sends one message that says where to write the blocks, and ends the stream when it has cached
                 # them.
                 async for ticket in tickets:
@@ -178,15 +213,14 @@ class Migration:
                     if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
                         # Do not migrate data that may have been overwritten or deleted. This is checked only after the target
                         # node's response, because that node may have just reported deletions that this one had missed.
-                        return 0
+                        return
                     if missing:
-                        await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
-        self._moved.add(keys[stored - 1])
+                        await self._node.pushes.copy(life, owner, ticket, _STEP_SECONDS, TrafficClass.BACKGROUND)
+        self._delivered.append_all(keys, [b""] * stored)
         blocks = missing // life.store.layout.block_tokens
         self.blocks += blocks
         if blocks:
             self._last_successor = target
-        return blocks
 
 
 class MigrationReceiver:

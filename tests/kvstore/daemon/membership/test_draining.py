@@ -19,7 +19,7 @@ from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.node import NodeInfo, NodeState
 from kvferry.proto.codec import api, rpc
-from kvferry.types import OwnerId, RequestId, Role
+from kvferry.types import OwnerId, Pin, RequestId, Role
 from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import (
     CALL_SECONDS,
@@ -98,10 +98,10 @@ async def test_drain_migrates_the_other_prompts_if_the_peer_has_no_room_for_one(
 ) -> None:
     move = Migration._move
 
-    async def moved(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> int:
+    async def moved(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> None:
         if keys[0] == KEYS[0]:
             raise OutOfBlocksError("half of the pool is promised to others")
-        return await move(migration, keys, *where)
+        await move(migration, keys, *where)
 
     monkeypatch.setattr(Migration, "_move", moved)
     async with (
@@ -115,6 +115,39 @@ async def test_drain_migrates_the_other_prompts_if_the_peer_has_no_room_for_one(
         done = await drain(old, 20)
         assert done.handed_over == 3
         assert "promised to others" in done.why
+
+
+async def test_drain_that_times_out_has_moved_the_most_valuable_blocks_and_says_what_is_left(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    move = Migration._move
+    steps = []
+
+    async def move_until_timeout(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> None:
+        steps.append(list(keys))
+        if len(steps) > 3:
+            old.node.lifecycle.drain(0)
+            await asyncio.Event().wait()
+        await move(migration, keys, *where)
+
+    monkeypatch.setattr(Migration, "_move", move_until_timeout)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.migration._STEP_BYTES", 2 * LAYOUT.block_bytes)
+    async with (
+        daemons(tmp_path, "old", "new") as (_, (old, _)),
+        Worker(old.socket_dir, worker_info()) as source,
+        Worker(tmp_path / "new", worker_info()) as target,
+    ):
+        await store(source, "pinned", KEYS[14:], seed=1)
+        old.node.generation.store.ask(lambda pool, _: pool.pin(KEYS[15:], Pin.SOFT))
+        await store(source, "older", KEYS[8:11], seed=2)
+        pages = await store(source, "latest", KEYS[:6], seed=3)
+        await workers_listed(tmp_path, 2)
+        done = await drain(old, 20)
+        assert steps == [KEYS[14:], KEYS[:2], KEYS[:4], KEYS[:6]]
+        assert (done.handed_over, done.why) == (6, "5 cached blocks left behind: the drain has timed out")
+        found = await target.acquire(OwnerId("a"), 6, KEYS[:6])
+        assert found.cached_blocks == 4
+        assert np.array_equal(target.tokens(found.blocks, 16), pages[:, :, :16])
 
 
 async def test_draining_node_finishes_its_work_and_accepts_no_more(tmp_path: FilePath) -> None:
