@@ -358,6 +358,7 @@ class TierErasure(_message.Message):
     STORED_WEIGHTS_FIELD_NUMBER: _builtins.int
     NUM_SCANNED_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
+    NUM_LEFT_FIELD_NUMBER: _builtins.int
     tier: _builtins.str
     is_done: _builtins.bool
     num_erased: _builtins.int
@@ -370,6 +371,8 @@ class TierErasure(_message.Message):
     """The objects that the fleet's scan of the bucket has examined. It is 0 until this sidecar has deleted its own recent uploads."""
     note: _builtins.str
     """A warning about copies whose existence the sidecar cannot check."""
+    num_left: _builtins.int
+    """The blocks of memory that the tier has yet to examine or zero, as far as it knows."""
     @_builtins.property
     def stored_weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For an erase of weights, the digests of all weights of which the tier still has blocks."""
@@ -385,10 +388,11 @@ class TierErasure(_message.Message):
         stored_weights: _abc.Iterable[_builtins.str] | None = ...,
         num_scanned: _builtins.int = ...,
         note: _builtins.str = ...,
+        num_left: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "note", b"note", "num_erased", b"num_erased", "num_scanned", b"num_scanned", "num_unattributed", b"num_unattributed", "problem", b"problem", "stored_weights", b"stored_weights", "tier", b"tier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "note", b"note", "num_erased", b"num_erased", "num_left", b"num_left", "num_scanned", b"num_scanned", "num_unattributed", b"num_unattributed", "problem", b"problem", "stored_weights", b"stored_weights", "tier", b"tier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
