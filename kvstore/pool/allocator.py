@@ -18,6 +18,7 @@ also pins its ancestors. A namespace at its quota evicts its own cached blocks f
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -84,6 +85,7 @@ class BlockPool:
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
         # Bit i is set if claim() has reserved block i, but the per-block state, which is updated lazily, does not show that yet.
         self._claimed = 0
+        self._void: set[Hold] = set()  # The holds for which void() has been called.
         self._spare = 0
         self._num_held_back: int | None = None  # The largest argument of spare_for_copies().
         self.policy = S3Fifo(blocks) if policy is None else policy
@@ -277,6 +279,8 @@ class BlockPool:
         hold.namespace = theirs.namespace
         hold.is_joint = True
         theirs.is_joint = True
+        if theirs in self._void:
+            self._void.add(hold)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
         """Reserve the given ``blocks`` under the ID ``owner`` until ``deadline``.
@@ -508,6 +512,14 @@ class BlockPool:
             hold = self._step(owner, HoldEvent.RELEASED)
             self._drop(owner, hold, wanted=wanted)
 
+    def void(self, owner: OwnerId) -> None:
+        """Keep the release of ``owner`` from caching any further block, because its data has been erased.
+
+        A block that was sealed under a key which another block had would otherwise take its place once that one is evicted.
+        """
+        if owner in self._holds:
+            self._void.add(self._holds[owner])
+
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
         """Hand the blocks reserved for ``owner``, a request or transfer, to the engine's worker, and return their IDs.
 
@@ -683,6 +695,51 @@ class BlockPool:
         for start in range(0, self._size, SCAN_BLOCKS):
             yield self._table.list_keys(start, SCAN_BLOCKS, tenant)
 
+    def scan_roots(self) -> Iterator[list[BlockKey]]:
+        """Do :meth:`scan_keys` for the blocks without a parent, each of which starts a prefix or a value."""
+        for start in range(0, self._size, SCAN_BLOCKS):
+            yield self._table.list_roots(start, SCAN_BLOCKS)
+
+    def list_keys(
+        self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
+    ) -> list[BlockKey]:
+        """Return the keys of the stored blocks among ``count`` blocks from ``start`` on.
+
+        The other arguments select one tenant's blocks, and those that were stored later than ``after`` and up to ``until``.
+        """
+        return self._table.list_keys(start, count, tenant, after, until)
+
+    def list_deepest(self, keys: Collection[BlockKey], max_cached: int) -> list[BlockKey]:
+        """Return stored blocks among ``keys`` and their descendants, until ``max_cached`` of them are not in use.
+
+        The result has all descendants of each of its blocks, so evicting it takes a bounded time. A system prompt's first block
+        may have millions of descendants, which can thus be evicted in pieces.
+        """
+        return self._table.list_deepest(keys, max_cached)
+
+    def list_tenants(self, after: Namespace | None, max_tenants: int) -> list[Namespace]:
+        """Return the next tenants that have blocks, in the order of their names. With ``after=None``, start at the first."""
+        self._record_claims()
+        return self._table.list_tenants(after, max_tenants)
+
+    def list_unzeroed(self, start: int, max_blocks: int) -> list[BlockId]:
+        """Return the next blocks from ``start`` on that may have old data: they are not stored, but have been allocated.
+
+        That includes blocks that are allocated now. A free block is listed until :meth:`mark_zeroed` is called for it.
+        """
+        self._record_claims()
+        return self._table.list_unzeroed(start, max_blocks)
+
+    def are_empty(self, blocks: Sequence[BlockId]) -> bool:
+        """Return whether all of ``blocks`` are neither in use nor stored."""
+        self._record_claims()
+        return self._table.are_empty(blocks)
+
+    def mark_zeroed(self, blocks: Sequence[BlockId]) -> None:
+        """Record that the caller has zeroed the memory of free blocks. Any that are not free are ignored."""
+        self._record_claims()
+        self._table.mark_zeroed(blocks)
+
     def check_invariants(self) -> None:
         """Raise AssertionError if the pool's bookkeeping is inconsistent. O(blocks)."""
         self._record_claims()
@@ -793,6 +850,7 @@ class BlockPool:
         num_leased = 0
         if replaces is not None and (num_leased := self._count_leased(replaces, prefix)):
             lease = self._holds.pop(replaces)
+            self._void.discard(lease)  # A lease has only stored blocks.
             self._deadlines.drop(replaces)
             hold.blocks = lease.blocks
             hold.keys = lease.keys
@@ -834,6 +892,10 @@ class BlockPool:
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
         del self._holds[owner]
         self._deadlines.drop(owner)
+        if hold in self._void:
+            self._void.remove(hold)
+            hold.keys = [self._table.slots[block].key for block in hold.blocks]
+            hold.is_unlinked = True
         self._table.release(hold, self._now)
         if not wanted:
             self._table.enforce_quota(hold.namespace, 0)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from itertools import compress, islice
 
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.eviction import Policy
@@ -24,6 +26,7 @@ class ObjectTable(BlockTable):
         self.slots: list[Block] = []
         self._counts: Counter[BlockState] = Counter()
         self._empty = FreeRuns(0)
+        self._is_written = bytearray(num_blocks)  # Whether each block has been allocated since it was last zeroed.
         self._cache = Cache(num_blocks, policy)
         self.predictor = self._cache.predictor
         self.tree = self._cache.tree
@@ -74,9 +77,37 @@ class ObjectTable(BlockTable):
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         return tuple(None if entry is None else entry.id for entry in map(self._cache.get, keys))
 
-    def list_keys(self, start: int, count: int, tenant: Namespace | None = None) -> list[BlockKey]:
-        blocks = self.slots[start : start + count]
+    def list_keys(
+        self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
+    ) -> list[BlockKey]:
+        blocks = [block for block in self.slots[start : start + count] if after < block.stored_at <= until]
         return [key for block in blocks if (key := block.key) and (tenant is None or tenant == get_tenant(block.namespace))]
+
+    def list_roots(self, start: int, count: int) -> list[BlockKey]:
+        return [key for block in self.slots[start : start + count] if (key := block.key) and block.parent is None]
+
+    def list_deepest(self, keys: Collection[BlockKey], max_cached: int) -> list[BlockKey]:
+        deepest = []
+        num_cached = 0
+        for key, block in reversed(self.tree.find_descendants(keys).items()):
+            if num_cached == max_cached:
+                break
+            deepest.append(key)
+            num_cached += not block.holders
+        return deepest
+
+    def list_tenants(self, after: Namespace | None, max_tenants: int) -> list[Namespace]:
+        later = [tenant for tenant in self.quotas.list_tenants() if after is None or tenant > after]
+        return sorted(later)[:max_tenants]
+
+    def list_unzeroed(self, start: int, max_blocks: int) -> list[BlockId]:
+        written = compress(self.slots[start:], self._is_written[start:])
+        return list(islice((block.id for block in written if block.key is None), max_blocks))
+
+    def mark_zeroed(self, blocks: Sequence[BlockId]) -> None:
+        for block in blocks:
+            if self._empty.has((block,)):
+                self._is_written[block] = False
 
     def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:
         return ranges_of((block, self.slots[block].state) for block in blocks)
@@ -186,6 +217,7 @@ class ObjectTable(BlockTable):
         self.quotas.take(namespace, len(taken))
         self._move_count(len(taken), BlockState.FREE, owned)
         for entry in map(self.slots.__getitem__, taken):
+            self._is_written[entry.id] = True
             entry.state = owned
             entry.writer = owner
             entry.holders = 1

@@ -37,6 +37,10 @@ class Quotas:
         """Return the number of blocks charged to a namespace."""
         return self._blocks[namespace]
 
+    def list_tenants(self) -> list[Namespace]:
+        """Return the tenants that have blocks."""
+        return list(+self._blocks)
+
     def take(self, namespace: Namespace, blocks: int) -> None:
         """Add the number ``blocks`` to the block count that is charged to a namespace's quota."""
         self._blocks[get_tenant(namespace)] += blocks

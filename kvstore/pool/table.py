@@ -6,6 +6,7 @@ eviction policies and installations without the extension.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Sequence
 
@@ -79,7 +80,25 @@ class BlockTable(ABC):
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]: ...
 
     @abstractmethod
-    def list_keys(self, start: int, count: int, tenant: Namespace | None = None) -> list[BlockKey]: ...
+    def list_keys(
+        self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
+    ) -> list[BlockKey]: ...
+
+    @abstractmethod
+    def list_roots(self, start: int, count: int) -> list[BlockKey]:
+        """Return the keys of the stored blocks without a parent among ``count`` blocks from ``start`` on."""
+
+    @abstractmethod
+    def list_deepest(self, keys: Collection[BlockKey], max_cached: int) -> list[BlockKey]: ...
+
+    @abstractmethod
+    def list_tenants(self, after: Namespace | None, max_tenants: int) -> list[Namespace]: ...
+
+    @abstractmethod
+    def list_unzeroed(self, start: int, max_blocks: int) -> list[BlockId]: ...
+
+    @abstractmethod
+    def mark_zeroed(self, blocks: Sequence[BlockId]) -> None: ...
 
     @abstractmethod
     def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:

@@ -272,6 +272,10 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
         .def("list_unzeroed", [](Table& t, size_t start, size_t max_blocks) {
             return write_ids(t.unzeroed.list(start + 1, t.last_used, max_blocks));
         })
+        .def("list_roots", [](Table& t, size_t start, size_t count) {
+            Ids roots = select(t, start, count, [&](Id id) { return !t.tree.get_parent(id); });
+            return write_all(roots, [&](Id id) { return write_key_of(t, id); });
+        })
         .def("list_leaves", [](Table& t, size_t start, size_t count) {
             return write_ids(select(t, start, count, [&](Id id) { return t.tree.is_leaf(id); }));
         })

@@ -98,8 +98,25 @@ class NativeTable(BlockTable):
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         return tuple(self._core.find_each(keys))
 
-    def list_keys(self, start: int, count: int, tenant: Namespace | None = None) -> list[BlockKey]:
-        return self._core.list_keys(start, count, tenant)
+    def list_keys(
+        self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
+    ) -> list[BlockKey]:
+        return self._core.list_keys(start, count, tenant, after, until)
+
+    def list_roots(self, start: int, count: int) -> list[BlockKey]:
+        return self._core.list_roots(start, count)
+
+    def list_deepest(self, keys: Collection[BlockKey], max_cached: int) -> list[BlockKey]:
+        return self._core.list_deepest(keys, max_cached)
+
+    def list_tenants(self, after: Namespace | None, max_tenants: int) -> list[Namespace]:
+        return self._core.list_tenants(after, max_tenants)
+
+    def list_unzeroed(self, start: int, max_blocks: int) -> list[BlockId]:
+        return self._core.list_unzeroed(start, max_blocks)
+
+    def mark_zeroed(self, blocks: Sequence[BlockId]) -> None:
+        self._core.mark_zeroed(blocks)
 
     def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:
         return tuple(BlockRange(first, count, STATES[state]) for first, count, state in self._core.list_ranges(blocks))

@@ -141,6 +141,9 @@ class _Computed(Mapping[K, V]):
     def __iter__(self) -> Iterator[K]:
         return iter(self._list_keys())
 
+    def __contains__(self, key: object) -> bool:
+        return bool(self._has(cast("K", key)))
+
     def __getitem__(self, key: K) -> V:
         if not self._has(key):
             raise KeyError(key)
@@ -166,14 +169,14 @@ class TreeView(Tree):
         self.leaves = cast("dict[Block, None]", leaves)
         forks = _Computed(
             lambda: core.list_parents(0, core.size, only_forks=True),
-            lambda key: len(core.list_children(key)) > 1,
+            lambda key: core.count_children(key, 2) > 1,
             lambda key: dict.fromkeys(slots.view_children(key)),
         )
         self.forks = cast("dict[BlockKey, dict[Block, None]]", forks)
         self.num_children = _Computed(
             lambda: core.list_parents(0, core.size, only_forks=False),
-            core.list_children,
-            lambda key: len(core.list_children(key)),
+            lambda key: core.count_children(key, 1),
+            lambda key: core.count_children(key, core.size),
         )
 
     def get_children(self, key: BlockKey) -> Collection[Block]:

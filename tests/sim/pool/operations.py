@@ -45,7 +45,7 @@ class Operations:
             optional += [self.add_tail, self.overlap, self.overlap]
         self.steps = [self.serve] * 4 + [self.release] * 2 + [step for step in optional if random.random() < 0.6]
         if grows:
-            self.steps.append(self.grow)
+            self.steps += [self.grow, self.zero, self.list_deepest]
 
     def run(self, num_steps):
         pool = self.pool
@@ -75,6 +75,8 @@ class Operations:
             "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.estimate_idle(pool, self.now)),
             "map": build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, self.now), MapBlocks(with_keys=True)),
             "snapshot": set(pool.changes(-1).events),
+            "unzeroed": pool.list_unzeroed(0, self.size),
+            "scans": (pool.list_tenants(None, 9), list(pool.scan_roots()), pool.list_keys(2, 99, "a", 20.0, self.now - 20)),
             "prediction": pool.predictor.predict(),
         }
 
@@ -94,6 +96,18 @@ class Operations:
 
     def grow(self, _):
         self.pool.grow(min(self.size, self.pool.num_usable + self.random.randint(0, self.max_new)))
+
+    def zero(self, _):
+        self.pool.mark_zeroed(self.pool.list_unzeroed(self.random.randrange(self.size), self.max_new))
+
+    def list_deepest(self, _):
+        keys = [self.draw_key(), self.draw_key()]
+        max_cached = self.random.randint(1, self.max_new)
+        found = self.pool.tree.find_descendants(keys)
+        deepest = self.pool.list_deepest(keys, max_cached)
+        assert sorted(deepest) == sorted(found.keys() & self.pool.tree.find_descendants(deepest))
+        num_cached = sum(not found[key].holders for key in deepest)
+        assert num_cached == max_cached or (num_cached < max_cached and len(deepest) == len(found))
 
     def overlap(self, owner):
         namespace, keys = self.draw_prompt()
