@@ -147,6 +147,7 @@ class NodeInfo:
         core_error: Why the sidecar runs without the native core. Set only on the primary pool.
         loop_error: Which of the sidecar's background loops are failing. Set only on the primary pool.
         stalled_peers: The data or control addresses to which the sidecar's TCP makes no progress. Set only on the primary pool.
+        report_error: Why the directory lacks some of the pool's blocks. Set only in announcements.
     """
 
     address: NodeAddress
@@ -164,6 +165,7 @@ class NodeInfo:
     core_error: str = ""
     loop_error: str = ""
     stalled_peers: tuple[str, ...] = ()
+    report_error: str = ""
 
     @property
     def state(self) -> NodeState:
