@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+from collections.abc import Sequence
 from itertools import takewhile
 
 from kvferry.common import logs
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.control import EvictPrompt, FindBlocks, ListPrompts, PinPrompt
-from kvferry.errors import ConfigError
+from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
@@ -28,6 +30,8 @@ from kvferry.types import RequestId
 __all__ = ["BlocksService", "Catalog"]
 
 audit = logging.getLogger("kvferry.audit")
+
+_EVICTION_BLOCKS = 1024  # Evicting this many takes about a millisecond.
 
 
 class BlocksService:
@@ -130,13 +134,7 @@ class BlocksService:
         firsts = [first, *wanted.keys] if first else wanted.keys
         extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
-        blocks = 0
-        # The disk tier deletes its copy of a block that is evicted explicitly. To keep the disk copies, report this eviction as
-        # caused by memory pressure (``Removal.NEEDED``).
-        if wanted.keep_disk:
-            blocks = self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
-        elif isinstance(self._node, CachePool):
-            blocks = await self._node.delete(keys)
+        blocks = await self._evict_in_pieces(catalog, keys, keep_disk=wanted.keep_disk)
         if self._keeper:
             await self._keeper.settle()
         audit.info("%s", logs.shown(did="evict", key=key, blocks=blocks, by=call.peer))
@@ -144,6 +142,28 @@ class BlocksService:
             hint = "Retry with the prompt's text or token IDs when its requests have finished."
             raise ConfigError(f"only {blocks} blocks were evicted", why="the prefix is in use or pinned", hint=hint)
         return blocks
+
+    async def _evict_in_pieces(self, catalog: Catalog, keys: Sequence[BlockKey], *, keep_disk: bool) -> int:
+        """Evict ``keys`` and their descendants, and return the number of blocks.
+
+        A shared system prompt can have the whole store below it, so the descendants go first, a piece at a time.
+        """
+        num_evicted = 0
+        piece: list[BlockKey] = []
+        async for key in catalog.walk_down(keys):
+            piece.append(key)
+            if len(piece) == _EVICTION_BLOCKS:
+                with contextlib.suppress(PeerUnavailableError):  # The last call reports a disk that is still out of service.
+                    num_evicted += await self._evict(piece, keep_disk=keep_disk)
+                piece = []
+        return num_evicted + await self._evict(keys, keep_disk=keep_disk)
+
+    async def _evict(self, keys: Sequence[BlockKey], *, keep_disk: bool) -> int:
+        # The disk tier deletes its copy of a block that is evicted explicitly. To keep the disk copies, report this eviction as
+        # caused by memory pressure (``Removal.NEEDED``).
+        if keep_disk:
+            return self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
+        return await self._node.delete(keys) if isinstance(self._node, CachePool) else 0
 
     async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
         """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
 import math
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
-from itertools import compress, islice, takewhile
+from collections.abc import AsyncIterator, Collection, Iterable
+from itertools import islice, takewhile
 from typing import TypeVar
 
 import numpy as np
@@ -14,12 +15,13 @@ import numpy as np
 from kvferry.common.protocol.extra_keys import get_page_id, is_extra, mark_extra
 from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.control import ListPrompts
-from kvferry.keys import BlockKey, get_tenant
+from kvferry.keys import KEY_BYTES, BlockKey, get_tenant
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.rows import PARENT, TURN, Slots, list_keys
 from kvferry.kvstore.disk.search import KeyPattern, select_ends, select_newest, select_roots
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, prompts
+from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.kvstore.pool.prompts import Entry
 from kvferry.kvstore.value_heads import MARKER_BYTES, get_marker, mark_head
 from kvferry.stored import StoredPrompts
@@ -29,13 +31,19 @@ __all__ = ["Catalog"]
 T = TypeVar("T")
 
 _SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
-_DISK_SLICE = 512  # The number of lookups in the disk's index between yields to the event loop. Each takes microseconds.
-# To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk, and visits about _MAX_MEASURED_BLOCKS blocks
-# to find their lengths.
+# To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk. It visits about _MAX_MEASURED_BLOCKS blocks
+# on disk to find their lengths, and as many blocks to find the prefixes that contain a key.
 _MAX_DISK_ENDS = 1 << 14
 _MAX_MEASURED_BLOCKS = 1 << 18
+# A listing examines this many more prefixes than it returns, because some turn out to have lost a block. It only counts the rest.
+_NUM_SPARE_ENDS = 1024
+_DEPTH_INTERVAL = 64  # Of the blocks on disk whose depth a listing has measured, it remembers one in this many.
+# The branches of a prefix are told apart up to this number. A system prompt can have one for each conversation.
+_MAX_EXAMINED_BRANCHES = 256
 _DEFAULT_PROMPTS = 100
 _MAX_PROMPTS = 10_000  # A listed prefix takes about 50 bytes, so this many stay well within gRPC's message size limit.
+
+_Rank = tuple[float, int, float]  # Of two prefixes, the one with the higher rank is listed first.
 
 
 class Catalog:
@@ -49,14 +57,13 @@ class Catalog:
         self._pool = pool
         self._memory = pool.stored()
         self._disk = disk or DiskIndex(0)
-        # A listing of cached prefixes sorts only a limited number of those on disk, to bound its cost. This counts the rest, so
-        # that the reported total includes them.
+        # A listing of cached prefixes sorts only a limited number of them, to bound its cost. This counts the rest, so that the
+        # reported total includes them.
         self._num_unranked = 0
-        # The length of the prefix that ends at each key, or NaN if an ancestor is missing.
+        # The length of the prefix that ends at some keys on disk, or NaN if an ancestor is missing.
         self._depths: dict[BlockKey, float] = {}
-        # A listing of cached prefixes can be filtered by a key's leading hex digits. These blocks match that filter, or descend
-        # from a block that does.
-        self._matches: set[BlockKey] = set()
+        self._num_measured_on_disk = 0
+        self._num_unpaused = 0
 
     def get(self, key: BlockKey) -> Entry | None:
         return self._memory.get(key) or self._disk.get(key)
@@ -69,18 +76,13 @@ class Catalog:
         """
         if full := prompts.parse_key(digits):
             return full if (self.get(full) or full in more) and not is_tail(full) else None
-        found: set[BlockKey] = set()
-        async for keys in _pace(itertools.chain(self._pool.scan_keys(), [list(more)])):
-            found.update(key for key in keys if key.hex().startswith(digits) and not is_tail(key))
-        async for keys in self._scan_digits(digits):
-            found.update(key for key in keys if not is_tail(key))
-            if len(found) > _MAX_DISK_ENDS:
-                break
+        found = await self._search(digits)
+        found.update(key for key in more if key.hex().startswith(digits) and not is_tail(key))
         return prompts.named(found, digits)
 
     async def find_chain(self, digits: str) -> tuple[BlockKey, ...]:
         """Return all keys of the prefix whose last key starts with the hex ``digits``, or none unless it is fully stored."""
-        chain, stop = self._walk(await self.resolve(digits), {})
+        chain, stop = await self._walk_up(await self.resolve(digits))
         return tuple(reversed(chain)) if stop is None else ()
 
     async def find_evictable(self, digits: str) -> BlockKey | None:
@@ -92,8 +94,15 @@ class Catalog:
         """
         if (last := await self.resolve(digits)) is None:
             return None
-        chain = {key: entry for key in self._walk(last, {})[0] if (entry := self.get(key))}
-        return prompts.evictable(chain, last.hex(), self._count_children)
+        unshared: dict[BlockKey, Entry] = {}
+        key: BlockKey | None = last
+        while key is not None and key not in unshared and (entry := self.get(key)):
+            if unshared and self._count_children(key) > 1:
+                break
+            unshared[key] = entry
+            key = entry.parent
+            await self._pause_if_due()
+        return prompts.evictable(unshared, last.hex(), lambda _: 1)
 
     async def find_extras(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
         """Return the keys of the sliding-window and recurrent-state blocks that SGLang has stored alongside some KV blocks.
@@ -102,21 +111,15 @@ class Catalog:
         """
         if not firsts:
             return []
-        pages = set[BlockKey]()
-        stack = list(firsts)
-        while stack:
-            if (key := stack.pop()) not in pages:
-                pages.add(key)
-                stack += self._disk.list_children(key)
-                stack += (block.key for block in list(self._pool.tree.get_children(key)) if block.key)
-                if not len(pages) % _DISK_SLICE:
-                    await asyncio.sleep(0)
-        wanted = {get_page_id(each) for each in pages if not is_extra(each)}
+        wanted = create_key_map()
+        async for page in self.walk_down(firsts):
+            if not is_extra(page):
+                wanted.put(_identify_page(page))
         extras = set[BlockKey]()
         async for keys in _pace(self._pool.scan_keys()):
-            extras.update(key for key in keys if is_extra(key) and get_page_id(key) in wanted)
+            extras.update(key for key in keys if is_extra(key) and _identify_page(key) in wanted)
         async for slots in self._scan(KeyPattern.marked_by(mark_extra)):
-            extras.update(key for key in list_keys(self._disk.slots.rows[slots]) if get_page_id(key) in wanted)
+            extras.update(key for key in list_keys(self._disk.slots.rows[slots]) if _identify_page(key) in wanted)
         return list(extras)
 
     async def find_tails(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
@@ -128,12 +131,34 @@ class Catalog:
         They are not always descendants of ``firsts`` in the prefix tree, because the overlapping sliding windows of a short and a
         long prefix share blocks.
         """
-        tails = dict(self._pool.tree.tails) if firsts else {}
-        boundaries = await self._select_descendants(firsts, list(tails))
+        tails = self._pool.tree.tails
+        if not firsts or not tails:
+            return []
+        evicted = {key: tail async for key in self.walk_down(firsts) if (tail := tails.get(key))}
+        candidates = set[BlockKey]()
+        for tail in evicted.values():
+            candidates.update(tail)
+            await self._pause_if_due(len(tail))
         needed = set[BlockKey]()
-        async for batch in _slice(list(tails)):
-            needed.update(*(tails[each] for each in batch if each not in boundaries))
-        return [key for each in boundaries for key in takewhile(lambda key: key not in needed, reversed(tails.get(each, ())))]
+        for boundary in list(tails) if evicted else ():
+            tail = () if boundary in evicted else tails.get(boundary, ())
+            needed.update(candidates.intersection(tail))
+            await self._pause_if_due(1 + len(tail) // _DEPTH_INTERVAL)
+        return [key for tail in evicted.values() for key in takewhile(lambda key: key not in needed, reversed(tail))]
+
+    async def walk_down(self, firsts: Iterable[BlockKey]) -> AsyncIterator[BlockKey]:
+        """Yield ``firsts``, whether or not they are stored, and their descendants. Each comes once, after its descendants."""
+        visited = create_key_map()  # Engines choose the keys, so parent links may form a cycle.
+        pending = list(firsts)
+        path: list[tuple[BlockKey, int]] = []  # The keys that wait for their descendants, and how many others were then pending.
+        while pending or path:
+            if path and path[-1][1] == len(pending):
+                yield path.pop()[0]
+            elif (key := pending.pop()) not in visited:
+                visited.put(key)
+                path.append((key, len(pending)))
+                pending += await self._list_children(key)
+            await self._pause_if_due()
 
     async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
         """Return one page of a sorted listing of the byte strings (values) that a tenant has stored.
@@ -175,75 +200,90 @@ class Catalog:
         Finding a prefix's length walks all its blocks, so that is done only for the returned prefixes, unless the request filters
         by key or sorts by size.
         """
-        ends = {key: entry for key in wanted.keys if (entry := self.get(key))} if wanted.keys else await self._find_ends(wanted)
-        ranks: dict[BlockKey, tuple[float, ...]] = {}
-        async for batch in _slice(list(ends.items())):
-            for key, end in batch:
-                if len(self._depths) > _MAX_MEASURED_BLOCKS and not isinstance(end, Block) and not wanted.keys:
-                    self._num_unranked += 1
-                    continue
-                size = await self._measure(key, wanted.key) if wanted.key or wanted.order == "size" else 0
-                if not math.isnan(size) and (not wanted.key or key in self._matches):
-                    score = {"size": size, "hits": end.hits if isinstance(end, Block) else 0}.get(wanted.order, 0)
-                    ranks[key] = (-score, *prompts.rank_by_recency(end))
+        max_prompts = min(wanted.most or _DEFAULT_PROMPTS, _MAX_PROMPTS)
+        if wanted.keys:
+            ends = [key for key in dict.fromkeys(wanted.keys) if self.get(key)]
+        else:
+            ends = await self._select_ends(wanted, max_prompts + _NUM_SPARE_ENDS)
+        ranks: dict[BlockKey, _Rank] = {}
+        for key in ends:
+            await self._pause_if_due()
+            if (end := self.get(key)) is None:
+                continue
+            if self._num_measured_on_disk > _MAX_MEASURED_BLOCKS and not isinstance(end, Block) and not wanted.keys:
+                self._num_unranked += 1
+                continue
+            size = await self._measure(key) if wanted.key or wanted.order == "size" else 0
+            if not math.isnan(size):
+                ranks[key] = _rank(end, wanted.order, size)
         listed = []
         total = len(ranks) + self._num_unranked
-        for key in sorted(ranks, key=ranks.__getitem__):
-            if math.isnan(depth := await self._measure(key, wanted.key)) or (current := self.get(key)) is None:
+        for key in sorted(ranks, key=ranks.__getitem__, reverse=True):
+            if math.isnan(depth := await self._measure(key)) or (current := self.get(key)) is None:
                 total -= 1
                 continue
             listed.append(prompts.describe_prefix(key, current, int(depth), now, self._count_children(key)))
-            if len(listed) == min(wanted.most or _DEFAULT_PROMPTS, _MAX_PROMPTS):
+            if len(listed) == max_prompts:
                 break
+            await self._pause_if_due()
         return StoredPrompts(tuple(listed), total)
 
-    async def _find_ends(self, wanted: ListPrompts) -> dict[BlockKey, Entry]:
-        """Return the last block of each stored prefix that passes the filters of the listing request ``wanted``.
+    async def _select_ends(self, wanted: ListPrompts, max_ends: int) -> list[BlockKey]:
+        """Return the last key of the ``max_ends`` best prefixes that pass the filters of ``wanted``.
 
-        The request's filter on a key's leading hex digits is left to the caller.
+        The length of a prefix in memory is estimated from its last block's position. That of a prefix on disk is unknown, so
+        those are all returned if the listing is sorted by size.
         """
+        best: list[tuple[_Rank, int, BlockKey]] = []  # a min-heap
+        unmeasured: list[BlockKey] = []
+        found = create_key_map()
+        async for candidate in self._scan_candidates(wanted):
+            key = self._skip_tail(candidate)
+            if key is None or key in found or not (end := self.get(key)) or not _passes(end, wanted):
+                continue
+            num_children = self._count_children(key)
+            if num_children and not (wanted.shared and (num_children > 1 or key in self._pool.pinned)):
+                continue
+            found.put(key)
+            if wanted.order == "size" and not isinstance(end, Block):
+                unmeasured.append(key)
+                continue
+            rank = _rank(end, wanted.order, end.place if isinstance(end, Block) else 0)
+            heapq.heappush(best, (rank, -len(found), key))
+            if len(best) > max_ends:
+                heapq.heappop(best)
+                self._num_unranked += 1
+        return [key for *_, key in sorted(best, reverse=True)] + unmeasured
+
+    async def _scan_candidates(self, wanted: ListPrompts) -> AsyncIterator[BlockKey]:
+        """Yield keys that may end a prefix of the listing ``wanted``. Some come twice."""
         pool = self._pool
-        ends = dict[BlockKey, Entry]()
-
-        def consider(keys: Iterable[BlockKey]) -> None:
-            for key in map(self._skip_tail, keys):
-                if key is None or not (end := self.get(key)) or not _passes(end, wanted):
-                    continue
-                num_children = self._count_children(key)
-                if not num_children or (wanted.shared and (num_children > 1 or key in pool.pinned)):
-                    ends[key] = end
-
-        for batch in pool.tree.scan_ends(with_forks=wanted.shared):
-            async for keys in _slice(batch):
-                consider(keys)
-            await asyncio.sleep(0)
-        async for keys in _slice(list(pool.pinned) if wanted.shared else []):
-            consider(keys)
-        async for keys in _slice(await self._list_disk_ends(wanted), _DISK_SLICE):
-            consider(keys)
-        return ends
+        if wanted.key:
+            num_visited = 0
+            async for key in self.walk_down(await self._search(wanted.key)):
+                if not is_tail(key):
+                    yield key
+                num_visited += 1
+                if num_visited == _MAX_MEASURED_BLOCKS:
+                    break
+            return
+        batches: Iterable[list[BlockKey]] = pool.tree.scan_ends(with_forks=wanted.shared)
+        if wanted.shared:
+            batches = itertools.chain(batches, [list(pool.pinned)])
+        async for keys in _pace(batches):
+            for key in keys:
+                yield key
+                await self._pause_if_due()
+        for key in await self._list_disk_ends(wanted):
+            yield key
+            await self._pause_if_due()
 
     async def _list_disk_ends(self, wanted: ListPrompts) -> list[BlockKey]:
         """Return the keys of the blocks on disk that may be the last block of a cached prompt, for a listing of prompts.
 
-        The newest come first. If ``wanted.key`` gives the leading hex digits of a block key, search only the prompts that contain
-        such a block, in no particular order.
+        The newest come first.
         """
         disk = self._disk
-        found = list[BlockKey]()
-        if wanted.key:
-            async for keys in _pace(self._pool.scan_keys()):
-                found += (key for key in keys if key.hex().startswith(wanted.key))
-            async for keys in self._scan_digits(wanted.key):
-                found += keys[: max(0, _MAX_DISK_ENDS - len(found))]
-            firsts = await self._add_descendants_in_memory(found)
-            found = []
-            for count, key in enumerate(islice(disk.walk(firsts), _MAX_MEASURED_BLOCKS), 1):
-                if len(found) < _MAX_DISK_ENDS and (disk.num_children.get(key) != 1 or key in disk.num_tails):
-                    found.append(key)
-                if not count % _DISK_SLICE:
-                    await asyncio.sleep(0)
-            return found
         newest = np.empty(0, np.int64)
         num_ends = 0
         async for slots in self._scan():
@@ -257,16 +297,33 @@ class Catalog:
         pairs = zip(list_keys(rows), list_keys(rows, PARENT), strict=True)
         return [each for key, parent in pairs for each in ((key, parent) if wanted.shared or is_tail(key) else (key,))]
 
-    async def _add_descendants_in_memory(self, keys: Iterable[BlockKey]) -> list[BlockKey]:
-        found = list(seen := dict.fromkeys(keys))
-        for count, key in enumerate(found, 1):
-            for block in list(self._pool.tree.get_children(key)):
-                if (child := block.key) and child not in seen:
-                    seen[child] = None
-                    found.append(child)
-            if not count % _SLICE:
-                await asyncio.sleep(0)
+    async def _search(self, digits: str) -> set[BlockKey]:
+        """Return the keys of the stored KV blocks that start with the hex ``digits``. It stops at about _MAX_DISK_ENDS."""
+        if full := prompts.parse_key(digits):
+            return {full} if self.get(full) and not is_tail(full) else set()
+        found = set[BlockKey]()
+        for scan in (_pace(self._pool.scan_keys()), self._scan_digits(digits)):
+            async for keys in scan:
+                found.update(key for key in keys if key.hex().startswith(digits) and not is_tail(key))
+                if len(found) > _MAX_DISK_ENDS:
+                    return found
         return found
+
+    async def _list_children(self, key: BlockKey) -> list[BlockKey]:
+        """Return the keys of a block's children. One that is both in memory and on disk appears twice."""
+        children = self._disk.list_children(key) if self._disk else []
+        for block in list(self._pool.tree.get_children(key)):
+            if child := block.key:
+                children.append(child)
+            await self._pause_if_due()
+        return children
+
+    async def _pause_if_due(self, num_blocks: int = 1) -> None:
+        """Count visited blocks, and yield to the event loop after every _SLICE of them."""
+        self._num_unpaused += num_blocks
+        if self._num_unpaused >= _SLICE:
+            self._num_unpaused = 0
+            await asyncio.sleep(0)
 
     async def _scan(self, pattern: KeyPattern | None = None) -> AsyncIterator[Slots]:
         """Yield the numbers of the occupied disk slots in chunks, limited to keys that match ``pattern`` if it is given."""
@@ -296,63 +353,66 @@ class Catalog:
         return key
 
     def _count_children(self, key: BlockKey) -> int:
-        """Return the number of KV blocks, in memory or on disk, that directly follow the block ``key``."""
-        on_disk = self._disk.num_children.get(key, 0) - self._disk.num_tails.get(key, 0)
-        return on_disk + sum(child not in self._disk for child in prompts.list_extensions(self._pool, key))
+        """Return the number of KV blocks, in memory or on disk, that directly follow the block ``key``. Many are estimated."""
+        on_disk = self._disk.num_children.get(key, 0) - self._disk.num_tails.get(key, 0) if self._disk else 0
+        if (in_memory := self._pool.num_children.get(key, 0)) > _MAX_EXAMINED_BRANCHES:
+            return max(on_disk, in_memory)
+        extensions = prompts.list_extensions(self._pool, key) if in_memory else ()
+        return on_disk + sum(child not in self._disk for child in extensions)
 
-    async def _measure(self, last: BlockKey, digits: str) -> float:
-        """Return the length in blocks of the prefix whose last block key is ``last``, or NaN if any block is missing.
-
-        A listing of cached prefixes can be filtered by ``digits``, the first hex digits of a block key. If a block of this prefix
-        matches, that block and all after it are added to ``_matches``.
-        """
-        chain, stop = self._walk(last, self._depths)
-        depth = 0 if stop is None else self._depths.get(stop, math.nan)
-        is_match = stop in self._matches
-        for key in reversed(chain):
-            self._depths[key] = depth = depth + 1
-            if digits and (is_match := is_match or key.hex().startswith(digits)):
-                self._matches.add(key)
-        if len(self._depths) % _SLICE < len(chain):
-            await asyncio.sleep(0)
+    async def _measure(self, last: BlockKey) -> float:
+        """Return the length in blocks of the prefix whose last block key is ``last``, or NaN if any block is missing."""
+        distances: dict[BlockKey, int] = {}  # How many blocks follow each visited key, up to ``last``.
+        length = 0
+        key: BlockKey | None = last
+        while key is not None and key not in self._depths and key not in distances:
+            distances[key] = length
+            if key in self._memory and (links := list(self._pool.tree.list_links((key,)))):
+                length += len(links)
+                key = links[0][1]
+                await self._pause_if_due(1 + len(links) // 16)  # These are found in one call, which is that much faster.
+            elif record := self._disk.get(key):
+                self._num_measured_on_disk += 1
+                length += 1
+                key = record.parent
+                await self._pause_if_due()
+        depth = length + (0 if key is None else self._depths.get(key, math.nan))
+        for visited, distance in islice(distances.items(), _DEPTH_INTERVAL - 1, None, _DEPTH_INTERVAL):
+            self._depths[visited] = depth - distance
         return depth
 
-    async def _select_descendants(self, firsts: Collection[BlockKey], keys: Sequence[BlockKey]) -> set[BlockKey]:
-        """Return the set of blocks that lie at or below one of the blocks ``firsts`` in the prefix tree.
-
-        Besides ``firsts`` themselves, only ``keys`` and their ancestors are examined.
-        """
-        descends = dict.fromkeys(firsts, True)
-        async for batch in _slice(keys):
-            for key in batch:
-                chain, stop = self._walk(key, descends)
-                descends.update(dict.fromkeys(chain, stop is not None and descends.get(stop, False)))
-                if len(descends) % _SLICE < len(chain):
-                    await asyncio.sleep(0)
-        return set(compress(descends, descends.values()))
-
-    def _walk(self, key: BlockKey | None, known: Mapping[BlockKey, float]) -> tuple[dict[BlockKey, None], BlockKey | None]:
-        """Follow parent links from ``key`` until the prefix's start, or a key that is in ``known``, not stored or repeated.
+    async def _walk_up(self, key: BlockKey | None) -> tuple[dict[BlockKey, None], BlockKey | None]:
+        """Follow parent links from ``key`` until the prefix's start, or a key that is not stored or is repeated.
 
         Return the keys visited, and the key that stopped the walk, which is None at the prefix's start.
         """
         chain: dict[BlockKey, None] = {}
-        while key is not None and key not in known and key not in chain and (entry := self.get(key)):
+        while key is not None and key not in chain and (entry := self.get(key)):
             chain[key] = None
             key = entry.parent
+            await self._pause_if_due()
         return chain, key
+
+
+def _identify_page(key: BlockKey) -> BlockKey:
+    """Return a key that is the same for an SGLang page and for its extra blocks."""
+    return BlockKey(get_page_id(key).ljust(KEY_BYTES, b"\0"))
+
+
+def _rank(end: Entry, order: str, size: float) -> _Rank:
+    score = 0.0
+    if order == "size":
+        score = size
+    elif order == "hits" and isinstance(end, Block):
+        score = end.hits
+    group, age = prompts.rank_by_recency(end)
+    return score, -group, -age
 
 
 def _passes(end: Entry, wanted: ListPrompts) -> bool:
     if not isinstance(end, Block):
         return wanted.tenant is None and not wanted.pinned_only
     return wanted.tenant in (None, get_tenant(end.namespace)) and (end.pin is not None or not wanted.pinned_only)
-
-
-async def _slice(items: Sequence[T], size: int = _SLICE) -> AsyncIterator[Sequence[T]]:
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
-        await asyncio.sleep(0)
 
 
 async def _pace(batches: Iterable[T]) -> AsyncIterator[T]:

@@ -32,6 +32,9 @@ Tokenize = Callable[[dict[str, Any]], Awaitable[Sequence[int]]]
 """Returns the token IDs for the body of a /tokenize request."""
 
 _CALL_SECONDS = 5.0
+# These calls may scan the sidecar's store, so their deadline grows with it. In the worst case, each block is a prefix of its own.
+_SCANNING_METHODS = frozenset(each.method for each in (api.LIST_PROMPTS, api.LOCATE_BLOCKS, api.PIN_PROMPT, api.EVICT_PROMPT))
+_SCAN_SECONDS_PER_BLOCK = 10e-6
 _MAX_POOLS = 1 << 16
 # Results for a few sidecars are always fresh. Beyond that they are cached, so that polling costs the same in any cluster.
 _NUM_UNCACHED_SIDECARS = 8
@@ -233,7 +236,11 @@ class Fleet:
         return pool.status is not None and pool.status.info.address.node == pool.node
 
     async def call(self, pool: Pool, method: rpc.Rpc[Q, A], request: Q) -> A:
-        return await rpc.call(self.channels.to(pool.control), method, request, _CALL_SECONDS, pool.node)
+        seconds = _CALL_SECONDS
+        if pool.status is not None and method.method in _SCANNING_METHODS:
+            num_blocks = pool.status.pool.cached + (pool.status.disk.blocks if pool.status.disk else 0)
+            seconds += num_blocks * _SCAN_SECONDS_PER_BLOCK
+        return await rpc.call(self.channels.to(pool.control), method, request, seconds, pool.node)
 
     async def fetch_pool(self, node: str, control: str) -> Pool:
         try:
