@@ -14,6 +14,10 @@ from kvferry.keys import BlockKey, Namespace
 
 __all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "StoredBlock", "list_stored_blocks"]
 
+# When all blocks of a store are retracted at once, each engine step gets at most this many of their events. The scheduler takes a
+# few milliseconds to publish them, whereas the millions of a full store would stall it for seconds.
+MAX_RETRACTED = 1024
+
 
 @dataclass(frozen=True, slots=True)
 class StoredBlock:
@@ -69,6 +73,7 @@ class RankBlockTracker:
 
     def __init__(self) -> None:
         self._names: dict[BlockKey, bytes] = {}
+        self._lost: list[dict[BlockKey, bytes]] = []  # Earlier values of _names, whose eviction events are still to be taken.
         self._changes: list[Change] = []
 
     def find_untracked(self, keys: Sequence[BlockKey], first: int, end: int) -> list[int]:
@@ -81,6 +86,7 @@ class RankBlockTracker:
         # The zip is not strict, because if KV events are disabled, ``blocks`` is empty although ``keys`` is not.
         for key, block in zip(keys, blocks, strict=False):
             if key not in self._names:
+                self._changes += [EvictedBlock(names.pop(key)) for names in self._lost if key in names]
                 self._names[key] = block.name
                 self._changes.append(block)
 
@@ -94,9 +100,11 @@ class RankBlockTracker:
             if key in self._names and key not in held:
                 self._changes.append(EvictedBlock(self._names.pop(key)))
 
-    def lost(self) -> None:
-        """Treat all blocks as evicted, because the store's contents are unknown."""
-        self.evicted(self.keys, ())
+    def lost(self, held: Iterable[BlockKey] = ()) -> None:
+        """Treat all blocks as evicted, because the store's contents are unknown. Those that requests lease (``held``) remain."""
+        names = self._names
+        self._names = {key: names.pop(key) for key in held if key in names}
+        self._lost.append(names)
 
     @property
     def keys(self) -> tuple[BlockKey, ...]:
@@ -104,9 +112,17 @@ class RankBlockTracker:
         return tuple(self._names)
 
     def take(self) -> tuple[Change, ...]:
-        """Return and clear the queued events of stored and evicted blocks, oldest first."""
+        """Return and clear the queued events of stored and evicted blocks, oldest first.
+
+        After :meth:`lost`, more remain for as long as this returns at least ``MAX_RETRACTED``.
+        """
         changes = self._changes
         self._changes = []
+        for names in self._lost:
+            while names and len(changes) < MAX_RETRACTED:
+                _, name = names.popitem()
+                changes.append(EvictedBlock(name))
+        self._lost = [names for names in self._lost if names]
         return tuple(changes)
 
 
@@ -136,14 +152,26 @@ class EventAggregator:
             if not self._stored[change.name]:
                 del self._stored[change.name]
 
+    @property
+    def is_retracting(self) -> bool:
+        """Whether :meth:`end` has left blocks whose eviction events are still to be taken."""
+        return self._is_closed and bool(self._stored)
+
     def end(self) -> None:
-        """Queue an eviction event for every block that was published as stored, and ignore all later events from the pools."""
-        self._changes += [EvictedBlock(name) for name, ranks in self._stored.items() if ranks == self._ranks]
-        self._stored.clear()
+        """Retract every block that was published as stored, and ignore all later events from the pools."""
         self._is_closed = True
 
-    def take(self) -> tuple[Change, ...]:
-        """Return and clear the events to publish, oldest first."""
+    def take(self, later: Iterable[Change] = ()) -> tuple[Change, ...]:
+        """Return and clear the events to publish, oldest first.
+
+        After :meth:`end`, each call retracts up to ``MAX_RETRACTED`` blocks. It also retracts those that appear in ``later``, the
+        events that the caller will publish next, so that no old eviction follows a block's return to the store.
+        """
         changes = self._changes
         self._changes = []
+        if self._is_closed:
+            counts = [self._stored.popitem() for _ in range(min(MAX_RETRACTED, len(self._stored)))]
+            counts.reverse()
+            counts += [(change.name, self._stored.pop(change.name)) for change in later if change.name in self._stored]
+            changes += [EvictedBlock(name) for name, count in counts if count == self._ranks]
         return tuple(changes)

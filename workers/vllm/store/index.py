@@ -8,9 +8,10 @@ steps.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -34,7 +35,7 @@ from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owne
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.events import RankBlockTracker, describe_block
+from kvferry.workers.vllm.store.events import MAX_RETRACTED, RankBlockTracker, describe_block
 from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Find, Order, Reserve, Seal, StoreAccess, StoreReport
 
 __all__ = ["Indexes"]
@@ -139,6 +140,8 @@ class Indexes:
         with self._news:
             if report := self._report:
                 self._report = StoreReport()
+        if len(report.changes) >= MAX_RETRACTED and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._post_more_changes)
         return report
 
     async def close(self) -> None:
@@ -165,6 +168,10 @@ class Indexes:
         with self._news:
             self._is_flushing = False
             self._news.notify_all()
+
+    def _post_more_changes(self) -> None:
+        for index in self._indexes.values():
+            index.post_changes()
 
     def _post(self, report: StoreReport) -> None:
         with self._news:
@@ -479,7 +486,7 @@ class _Index:
             new = self._tracker.find_untracked(chain.keys, first, min(chain.num_sealed, len(find.names)))
             describe = partial(describe_block, find.names, find.inputs.token_ids, self._chains.unit_tokens, find.inputs.namespace)
             self._tracker.stored([chain.keys[index] for index in new], [describe(index, self._chains.lookahead) for index in new])
-            self._post_changes()
+            self.post_changes()
 
     @restarting("the reading of the store's evictions")
     async def _follow_evictions(self) -> None:
@@ -491,23 +498,29 @@ class _Index:
                     # evicted.
                     async for keys in evictions:
                         report_on(OptionalFeature.STORE_EVENTS)
-                        evicted = keys or self._tracker.keys
-                        self._tracker.evicted(evicted, self._select_held(set(evicted)))
-                        self._post_changes()
+                        if keys:
+                            self._tracker.evicted(keys, self._select_held(set(keys)))
+                        else:
+                            self._tracker.lost(itertools.chain.from_iterable(self._list_held()))
+                        self.post_changes()
                 await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
         except KvferryError as error:
             if not isinstance(error, PeerUnavailableError):
                 report_off(OptionalFeature.STORE_EVENTS, f"the sidecar does not report evictions: {error}")
             self._tracker.lost()
-            self._post_changes()
+            self.post_changes()
 
     def _select_held(self, keys: set[BlockKey]) -> set[BlockKey]:
         held: set[BlockKey] = set()
-        for prompt in self._prompts.values():
-            if prompt.find.names and (chain := prompt.parts.get(CHAIN)):
-                held |= keys.intersection(chain.keys[: chain.num_sealed])
+        for chain_keys in self._list_held():
+            held |= keys.intersection(chain_keys)
         return held
 
-    def _post_changes(self) -> None:
+    def _list_held(self) -> Iterator[Sequence[BlockKey]]:
+        for prompt in self._prompts.values():
+            if prompt.find.names and (chain := prompt.parts.get(CHAIN)):
+                yield chain.keys[: chain.num_sealed]
+
+    def post_changes(self) -> None:
         if changes := self._tracker.take():
             self._post(StoreReport(changes=tuple((self._generation, change) for change in changes)))

@@ -80,6 +80,7 @@ class StoreScheduler:
         self._events = EventAggregator(1)
         self._generation = 0
         self._retracted: list[Change] = []
+        self._ended_events: list[EventAggregator] = []  # These still have blocks to retract, which takes several steps.
         self._accesses: dict[int, StoreAccess | None] = {}
         # The store pool to which each rank was most recently attached, even if it has since detached.
         self._latest: dict[int, StoreAccess] = {}
@@ -149,8 +150,9 @@ class StoreScheduler:
         """Make all current requests go on without the store, and publish removal events for all blocks announced as stored."""
         self._tails.cancel()
         self._planner.reset(self._planner.pools if pools is None else pools)
+        self._retracted += self._take_events()
         self._events.end()
-        self._retracted += self._events.take()
+        self._ended_events.append(self._events)
         self.forget_events()
         self._send_orders()
 
@@ -281,7 +283,15 @@ class StoreScheduler:
             self._collect(may_wait=False)
         retracted = self._retracted
         self._retracted = []
-        return (*retracted, *self._events.take())
+        return (*retracted, *self._take_events())
+
+    def _take_events(self) -> list[Change]:
+        changes = self._events.take()
+        retractions: list[Change] = []
+        for ended in self._ended_events:
+            retractions += ended.take(changes)
+        self._ended_events = [ended for ended in self._ended_events if ended.is_retracting]
+        return [*retractions, *changes]
 
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
         """Build the store lookup for a request's first ``num_tokens`` tokens. Return None if they cannot use the store.

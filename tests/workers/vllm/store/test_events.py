@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey, Namespace
+from kvferry.workers.vllm.store import events
 from kvferry.workers.vllm.store.events import (
     Change,
     EventAggregator,
@@ -41,6 +44,7 @@ def test_kv_event_of_each_stored_block_names_the_previous_block_as_its_parent() 
     assert list_stored_blocks((), (1, 2, 3), 3, TENANT) == (), "nobody wants to know"
 
 
+@patch.object(events, "MAX_RETRACTED", 1)
 @given(st.data())
 def test_events_report_only_blocks_that_all_ranks_have(data: st.DataObject) -> None:
     """The word of an eviction comes late, sometimes after the block has been stored again for a request."""
@@ -72,7 +76,8 @@ def test_events_report_only_blocks_that_all_ranks_have(data: st.DataObject) -> N
             told.follow(known[rank].take())
             listen(heard, told.take())
     for each in known:
-        told.follow(each.take())
+        while changes := each.take():
+            told.follow(changes)
     listen(heard, told.take())
     assert heard == {NAMES[place] for place in set.intersection(*stores)}
 
