@@ -1,6 +1,6 @@
 """Attaches one rank to its store pool, and copies the rank's share of each block between the pool and the KV cache.
 
-A GPU copies directly to and from the pool's shared memory, without staging buffers.
+A GPU copies directly to and from the part of the pool that its rank has pinned, and through bounce buffers otherwise.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ from pathlib import Path
 
 from kvferry.common import logs, tracing
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError
+from kvferry.kvstore.arena import Arena
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
+from kvferry.workers.device.pinning import StoreMemory
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.attachment import Attachment, EngineSession
 from kvferry.workers.session.sharing import Share
@@ -75,6 +78,11 @@ def _create_host_copier() -> Copier:
     device = HostDevice()
     device.max_upload_threads = min(_MAX_READ_THREADS, len(os.sched_getaffinity(0)))
     return Copier(device)
+
+
+def _is_backed(arena: Arena, part: Bytes) -> bool:
+    start = part.ctypes.data - arena.array.ctypes.data
+    return arena.is_backed(start, start + part.nbytes)
 
 
 class RankStore(EngineSession):
@@ -204,6 +212,13 @@ class RankStore(EngineSession):
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
+    async def wait(self, seconds: float | None = None) -> bool:
+        """Return whether the sidecar first accepts or refuses this rank within ``seconds``.
+
+        The sidecar's progress does not extend the wait, because the engine can serve without its store.
+        """
+        return await wait_for_event(self._started, seconds)
+
     async def detach(self) -> None:
         self._unmap()  # Stop all copies before detaching, because the store may reuse this engine's blocks once it has detached.
         await super().detach()
@@ -215,11 +230,12 @@ class RankStore(EngineSession):
     async def on_attached(self, attachment: Attachment) -> None:
         attached = attachment.attached
         worker = self._worker
+        pages = self.share.view_pages(attachment.arena.array, attached.layout)
         if isinstance(self._copier.device, HostDevice):
             await asyncio.to_thread(attachment.arena.touch)
         else:
             self._pinned = self.share.view_part(attachment.arena.array, attached.layout)
-            self._copier.start_pinning(self._pinned)
+            self._copier.start_pinning(self._pinned, StoreMemory(pages, partial(_is_backed, attachment.arena)))
         pool = f"{attached.address}/{attached.membership or -attached.attachment}"
         has_shards = any(shard.fingerprint != worker.fingerprint for shard in worker.shards)
         socket_id = identify_socket(self.directory)
@@ -228,7 +244,7 @@ class RankStore(EngineSession):
         with self._copying:
             self._session = attachment
             self._pool_layout = attached.layout
-            self._pages = self.share.view_pages(attachment.arena.array, attached.layout)
+            self._pages = pages
             self._engine = self.share.match_pages(self._layers, attached.layout)
             self.access = access
         report_on(OptionalFeature.STORE)
