@@ -7,7 +7,7 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
 ``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
 
     checkout=$PWD
-    mkdir ../release && git archive 45f9c3b9 | tar -x -C ../release && cd ../release
+    mkdir ../release && git archive 97bb76ba | tar -x -C ../release && cd ../release
     rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
     export PYTHONPATH=$PWD
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
@@ -26,7 +26,7 @@ import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9")
+RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba")
 FIRST = RELEASES[0]
 LATEST = RELEASES[-1]
 

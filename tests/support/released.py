@@ -8,7 +8,7 @@ import pytest
 from tests.support.daemons import ROOT
 
 COMMIT = "0a052db"
-COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9")
+COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba")
 
 
 def mark_for_ci(commits):
