@@ -1,13 +1,14 @@
 """EAGLE on real SGLang: a drafter's KV is handed off, stored under keys that cover the next token, found and audited."""
 
 import random
+import re
 from types import SimpleNamespace
 
 import pytest
 
 from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, get_place
 from tests.sglang.support.checks import NIXL, PROMPTS, count_nixl_bytes, flush
-from tests.sglang.support.models import build_eagle_flags
+from tests.sglang.support.models import build_eagle_flags, fix_draft
 from tests.sglang.support.reference import Reference
 from tests.sglang.support.servers import PAGE_SIZE, Servers, wait_until
 
@@ -94,3 +95,19 @@ def test_drafter_on_the_decode_side_only_takes_the_direct_path(model, tmp_path):
         decode = servers.start_instance("decode", "decode", *build_eagle_flags(tmp_path), **NIXL)
         Reference(model, PROMPTS[4:7]).check_pair(prefill, decode)
         assert count_nixl_bytes(prefill) > 0
+
+
+def test_grammar_holds_for_the_token_after_an_accepted_draft(model, tmp_path):
+    flags = build_eagle_flags(tmp_path)
+    fix_draft(tmp_path, model, "-")
+    pattern = "([a-m]{2}-[0-9]-){8}"
+    sampling = {"temperature": 0, "max_new_tokens": 64, "regex": pattern}
+    with Servers(tmp_path, model) as servers:
+        router = servers.start_router("router")
+        instances = [servers.start_instance(role, role, *flags, router=router) for role in PAIR]
+        for server in (*instances, router):
+            server.wait()
+        for prompt in PROMPTS[4:7]:
+            result = router.post("/generate", input_ids=prompt, sampling_params=sampling).raise_for_status().json()
+            assert re.fullmatch(pattern, result["text"])
+            assert result["meta_info"]["spec_num_correct_drafts"] >= 8

@@ -49,9 +49,13 @@ def _fill_bonus_tokens(accepted, lengths, bonus, stride):
     bonus.copy_(accepted.view(-1, stride)[torch.arange(len(lengths)), lengths - 1])
 
 
-def _build_chain(_parents, _scores, lengths, _mask, positions, indices, *_):
+def _build_chain(_parents, _scores, lengths, _mask, positions, indices, first_children, next_siblings, *_):
     positions.copy_((lengths[:, None] + torch.arange(indices.shape[1])).flatten())
     indices.copy_(torch.arange(indices.numel()).view_as(indices))
+    # The grammar code walks these links. Each draft token is the only child of the one before it, and -1 means none.
+    first_children[:, :-1] = torch.arange(1, indices.shape[1])
+    first_children[:, -1] = -1
+    next_siblings.fill_(-1)
 
 
 def _verify_chain(*, predicts, accept_index, accept_token_num, candidates, retrive_index, target_predict, **_):

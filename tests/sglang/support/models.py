@@ -2,6 +2,9 @@
 
 import json
 
+from safetensors.torch import load_file, save_file
+from tokenizers import Tokenizer
+
 from tests.support.tiny_models import tiny_deepseek, tiny_eagle
 
 
@@ -10,6 +13,16 @@ def build_eagle_flags(directory):
     settings = {"algorithm": "EAGLE", "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
     settings["draft-model-path"] = tiny_eagle(directory / "drafter", is_for_sglang=True)
     return [f"--speculative-{name}={value}" for name, value in settings.items()]
+
+
+def fix_draft(directory, model, text):
+    """Make the drafter in ``directory`` always propose the token ``text``. With random weights, no draft is accepted."""
+    [token] = Tokenizer.from_file(str(model / "tokenizer.json")).encode(text, add_special_tokens=False).ids
+    path = directory / "drafter/model.safetensors"
+    weights = load_file(path)
+    # The drafter uses the target's output layer, and this bias drowns out everything else in its hidden state.
+    weights["fc.bias"] = 1000 * load_file(model / "model.safetensors")["lm_head.weight"][token]
+    save_file(weights, path)
 
 
 def tiny_mla(directory):
