@@ -39,6 +39,7 @@ class Table:
     size: int  # The number of usable blocks, which is 0 until grow() is called.
     max_sampled_crc: int
     position: int
+    num_touched: int
     num_stored: int
     num_evictable: int
     num_hard_pins: int

@@ -105,6 +105,12 @@ class BlockPool:
         """The number of blocks that have memory, from block 0 on. All counts, limits and listings describe only these."""
         return self._size
 
+    @property
+    def num_touched(self) -> int:
+        """A number of leading blocks beyond which none is stored, in use or waiting to be zeroed."""
+        self._record_claims()
+        return self._table.count_touched()
+
     def grow(self, num_usable: int) -> None:
         """Make the first ``num_usable`` blocks usable, if they are not yet. Raises InternalError if the pool has fewer."""
         if num_usable > self._size:
@@ -708,6 +714,10 @@ class BlockPool:
         The other arguments select one tenant's blocks, and those that were stored later than ``after`` and up to ``until``.
         """
         return self._table.list_keys(start, count, tenant, after, until)
+
+    def read_origins(self, blocks: Sequence[BlockId]) -> tuple[list[float], list[Namespace]]:
+        """Return when each of the stored ``blocks`` was stored, and each one's namespace."""
+        return self._table.read_field(blocks, "stored_at"), self._table.read_field(blocks, "namespace")
 
     def list_deepest(self, keys: Collection[BlockKey], max_cached: int) -> list[BlockKey]:
         """Return stored blocks among ``keys`` and their descendants, until ``max_cached`` of them are not in use.

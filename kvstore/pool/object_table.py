@@ -57,6 +57,9 @@ class ObjectTable(BlockTable):
     def count_protected(self) -> int:
         return self._cache.num_protected
 
+    def count_touched(self) -> int:
+        return self._is_written.rfind(True) + 1
+
     def count_retained(self) -> int:
         return len(self._cache.retained)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Sequence
+from typing import Any, Literal
 
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.holds import Block, Hold
@@ -54,6 +55,9 @@ class BlockTable(ABC):
         """Return how many cached blocks are protected from eviction, by a pin or because a request asked to keep them."""
 
     @abstractmethod
+    def count_touched(self) -> int: ...
+
+    @abstractmethod
     def count_retained(self) -> int: ...
 
     @abstractmethod
@@ -83,6 +87,9 @@ class BlockTable(ABC):
     def list_keys(
         self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
     ) -> list[BlockKey]: ...
+
+    def read_field(self, blocks: Sequence[BlockId], field: Literal["stored_at", "namespace"]) -> list[Any]:
+        return [getattr(self.slots[block], field) for block in blocks]
 
     @abstractmethod
     def list_roots(self, start: int, count: int) -> list[BlockKey]:

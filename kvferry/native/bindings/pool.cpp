@@ -179,6 +179,7 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
     bind_field(table, "get_parent", [](Table& t, Id id) { return write_key_of(t, t.tree.get_parent(id)); });
     table.def_prop_ro("size", [](Table& t) { return t.size; })
         .def_rw("max_sampled_crc", &Table::max_sampled_crc)
+        .def_ro("num_touched", &Table::last_used)
         .def_ro("num_stored", &Table::num_stored)
         .def_ro("num_evictable", &Table::num_evictable)
         .def_ro("num_hard_pins", &Table::num_hard_pins)

@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import chain, islice
+from typing import Any, Literal
 
 from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.eviction import Policy
@@ -74,6 +75,9 @@ class NativeTable(BlockTable):
     def count_protected(self) -> int:
         return self._core.num_protected
 
+    def count_touched(self) -> int:
+        return self._core.num_touched
+
     def count_retained(self) -> int:
         return self._core.num_retained
 
@@ -102,6 +106,9 @@ class NativeTable(BlockTable):
         self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
     ) -> list[BlockKey]:
         return self._core.list_keys(start, count, tenant, after, until)
+
+    def read_field(self, blocks: Sequence[BlockId], field: Literal["stored_at", "namespace"]) -> list[Any]:
+        return list(map(getattr(self._core, f"get_{field}"), blocks))
 
     def list_roots(self, start: int, count: int) -> list[BlockKey]:
         return self._core.list_roots(start, count)
