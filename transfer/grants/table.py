@@ -27,7 +27,6 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from kvferry.common.protocol.block_tables import to_mask
 from kvferry.errors import (
     ChecksumMismatchError,
     DeadlineExceededError,
@@ -103,7 +102,7 @@ class _Entry(Struct):
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
-    writable: int  # A bit mask, indexed by block ID, of the blocks that this transfer's senders may write.
+    writable: frozenset[BlockId]  # The blocks that this transfer's senders may write.
     state: GrantState = GrantState.GRANTED
 
 
@@ -122,7 +121,7 @@ class GrantTable:
         self._layout = layout
         self._overlap = find_overlap(layout)
         self._entries: dict[GrantId, _Entry] = {}
-        self._writable = 0
+        self._writable: set[BlockId] = set()
         self._deadlines: list[tuple[float, GrantId]] = []
 
     def __len__(self) -> int:
@@ -136,8 +135,8 @@ class GrantTable:
         Raises:
             InternalError: The grant's ID is in use, its blocks do not match its token count, or another grant can write to them.
         """
-        uncached = to_mask(grant.blocks[grant.cached_tokens // self._layout.block_tokens :], self._layout.blocks)
-        blocks = uncached if uncached and grant.cached_tokens < grant.tokens else 0
+        uncached = frozenset(grant.blocks[grant.cached_tokens // self._layout.block_tokens :])
+        blocks = uncached if grant.cached_tokens < grant.tokens else frozenset()
         if why := self._find_open_error(grant, uncached, blocks):
             raise InternalError(f"grant {grant.grant} cannot be opened", why=why)
         entry = _Entry(grant, owner, deadline, Arrivals(self._layout, grant, self._overlap), blocks)
@@ -336,7 +335,7 @@ class GrantTable:
             if entry.grant.cached_tokens < entry.grant.tokens:
                 blocks.update(entry.grant.blocks[entry.grant.cached_tokens // self._layout.block_tokens :])
         hold_true(all(count == 1 for count in blocks.values()), "no block is writable under two grants")
-        hold_true(sum(1 << block for block in blocks) == self._writable, "the writable set matches the live grants")
+        hold_true(blocks.keys() == self._writable, "the writable set matches the live grants")
         hold_true(len(self._deadlines) <= 2 * len(self._entries) + _DEADLINE_SLACK, "stale deadlines are bounded")
 
     def _find(self, grant: GrantId, epoch: Epoch) -> _Entry:
@@ -362,11 +361,10 @@ class GrantTable:
         self._transition(entry, GrantEvent.VERIFIED)
         return (Completed(entry.grant),)
 
-    def _find_open_error(self, grant: Grant, uncached: int | None, writable: int) -> str:
+    def _find_open_error(self, grant: Grant, uncached: frozenset[BlockId], writable: frozenset[BlockId]) -> str:
         """Return why ``grant`` cannot be opened, or an empty string if it can.
 
-        ``uncached`` and ``writable`` are bit masks of block IDs: the grant's blocks after its cached prefix, and those that the
-        sender may write. ``uncached`` is None if an ID is outside the pool.
+        ``uncached`` and ``writable`` are the grant's blocks after its cached prefix, and those that the sender may write.
         """
         if grant.grant in self._entries:
             return "its ID is already in use"
@@ -377,12 +375,12 @@ class GrantTable:
         # The destination blocks that hold the receiver's cached prefix are never written, so their IDs may repeat or appear in
         # other grants. All other block IDs must be unique.
         first = grant.cached_tokens // layout.block_tokens
-        cached = to_mask(shorten_prefix(table, first), layout.blocks) if first else 0
-        if uncached is None or cached is None:
+        cached = shorten_prefix(table, first)
+        if any(part and (min(part) < 0 or max(part) >= layout.blocks) for part in (cached, uncached)):
             return f"a block ID is outside the pool of {layout.blocks} blocks"
-        if not len(table) == layout.blocks_for(grant.tokens) == first + uncached.bit_count() or uncached & cached:
+        if not len(table) == layout.blocks_for(grant.tokens) == first + len(uncached) or not uncached.isdisjoint(cached):
             return f"wrong block count for {grant.tokens} tokens: {len(table)} ({len(set(table))} distinct)"
-        if writable & self._writable:
+        if not writable.isdisjoint(self._writable):
             return "another grant may write its blocks"
         return ""
 
@@ -397,7 +395,7 @@ class GrantTable:
         entry.state = target
         if target is GrantState.GONE:
             del self._entries[entry.grant.grant]
-            self._writable ^= entry.writable
+            self._writable -= entry.writable
             self._compact_deadlines()
 
     def _end(self, entry: _Entry, event: GrantEvent, error: KvferryError) -> tuple[Command, ...]:

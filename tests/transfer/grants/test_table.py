@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
@@ -723,3 +724,16 @@ def _speaks_of(command: Failed | CloseWindow | FreeBlocks, model: Model) -> bool
 
 TestGrantMachine = GrantMachine.TestCase
 TestGrantMachine.settings = settings(max_examples=80, stateful_step_count=40)
+
+
+def test_grant_takes_the_same_memory_in_a_pool_of_any_size() -> None:
+    layout = Layout(layers=1, tensors=2, heads=1, head_dim=4, dtype=DType.FLOAT32, block_tokens=16, blocks=4_000_000)
+    blocks = tuple(map(BlockId, range(0, layout.blocks, layout.blocks // 16)))
+    table = GrantTable(layout)
+    tracemalloc.start()
+    try:
+        table.open(Grant(GrantId(1), Epoch(1), RequestId("r"), blocks, 16 * len(blocks), 0), OwnerId("r"), 1.0)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < layout.blocks // 16
