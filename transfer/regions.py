@@ -1,7 +1,7 @@
 """Register local memory for transfers, and validate the memory that same-host peers share.
 
 A peer could truncate a shared file at any time. Only descriptors sealed against shrinking are mapped. Others are read with system
-calls, so that truncation causes a short read instead of SIGBUS.
+calls, so that truncation causes a short read instead of SIGBUS. A sealed file is mapped only where it is read and has no holes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ Memory = tuple[int, int, int, int, int, bool]
 """A peer's region in the format of the native API: (kind, fd, pid, address, size, readable)."""
 
 _NO_DESCRIPTOR = -1
-_BLOCK_BYTES = 512  # stat() reports a file's allocated size (st_blocks) in units of this many bytes on every file system.
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +40,7 @@ class _Region:
     info: RegionInfo
     fd: int
     memory: Bytes
+    is_sparse: bool = False
 
 
 _EMPTY_REGION = _Region(RegionInfo(0, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, np.empty(0, dtype=np.uint8))
@@ -71,7 +71,7 @@ class Regions:
                 process_vm_readv, if the kernel permits.
             readable: Whether peers may READ the region.
             is_sparse: Whether the caller backs the memory later. No page is touched or registered with an RDMA device then, and
-                transfers may use only the ranges that have been passed to :meth:`extend`.
+                transfers may use only the ranges that have been passed to :meth:`extend`. Peers cannot READ it over RDMA.
 
         Raises:
             InternalError: MAX_REGIONS regions have already been registered.
@@ -81,19 +81,21 @@ class Regions:
             if len(self._regions) >= MAX_REGIONS:
                 raise InternalError(f"cannot register more than {MAX_REGIONS} regions")
             region = self.endpoint.register(memory, remote_read=readable, is_sparse=is_sparse)
-            self.adapters.register(region, memory[:1] if is_sparse else memory, readable=readable)
+            self.adapters.register(region, memory, readable=readable, is_sparse=is_sparse)
             info = RegionInfo(len(memory), kind, memory.ctypes.data, readable)
-            self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory)
+            self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory, is_sparse)
         return region
 
     def extend(self, region: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Let transfers use more of a sparse region. This blocks while the RDMA devices register the memory.
 
-        ``ranges`` are page-aligned (offset, size) pairs that the caller has backed with memory.
+        ``ranges`` are page-aligned (offset, size) pairs that the caller has backed with memory, and keeps backed. The devices
+        register up to 2 GiB next to each range again, so extend a region in steps that grow geometrically.
 
         Raises:
-            KvferryError: An RDMA device refuses. None of the ranges may be used then.
+            KvferryError: An RDMA device refuses, or the region has been closed. No device holds any of the new memory then.
         """
+        self.adapters.extend(region, ranges)
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int) -> int:
         """Register ``nbytes`` of GPU memory, at ``offset`` in the dma-buf ``fd``, for RDMA sends, and return its region ID.
@@ -143,10 +145,14 @@ class Regions:
     def told(self, path: Path) -> tuple[RegionInfo, ...]:
         """Return the regions to advertise to a peer, indexed by ID. Virtual addresses are disclosed only over shm."""
         with self._lock:
-            infos = [self._regions[region].info for region in sorted(self._regions)]
+            regions = [self._regions[region] for region in sorted(self._regions)]
         if path is Path.SHM:
-            return tuple(infos)
-        return tuple(RegionInfo(info.size, info.kind, 0, info.readable) for info in infos)
+            return tuple(each.info for each in regions)
+        infos = []
+        for each in regions:
+            lacks_rkey = path is Path.RDMA and each.is_sparse
+            infos.append(RegionInfo(each.info.size, each.info.kind, 0, each.info.readable and not lacks_rkey))
+        return tuple(infos)
 
     def descriptors(self, *, readable_only: bool) -> list[int]:
         """Return the file descriptors of the registered regions, to send to a same-host peer. Do not close them."""
@@ -201,9 +207,7 @@ def _convert_region(info: RegionInfo, fd: int, pid: int) -> Memory:
         raise ProtocolError("a region descriptor from the peer is not a regular file")
     if status.st_size < info.size:
         raise ProtocolError(f"a region's backing file has only {status.st_size} bytes", why=f"the peer advertised {info.size}")
-    # Do not map a sparse file: reading a hole through the mapping would allocate memory charged to this process.
-    fully_allocated = status.st_blocks * _BLOCK_BYTES >= status.st_size
-    kind = RegionKind.MEMFD if _is_shrink_sealed(fd) and fully_allocated else RegionKind.FILE
+    kind = RegionKind.MEMFD if _is_shrink_sealed(fd) else RegionKind.FILE
     return (kind.value, fd, 0, 0, info.size, info.readable)
 
 

@@ -33,6 +33,9 @@ def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> 
 # x86-64. Its arguments are dst, src, dst_offsets, src_offsets, lengths and ends.
 copy_and_hash: Callable[[_Bytes, _Bytes, _Words, _Words, _Words, _Words], list[int]] | None
 
+# Limits how much later shared-memory links map of each region of a peer, and returns the previous limit. It is for tests.
+def set_max_mapped_bytes(nbytes: int, /) -> int: ...
+
 # Lets peers that present `window` and `epoch` write the given byte ranges of `region`, repeated `num_copies` times at intervals
 # of `stride` bytes. The repetitions must not interleave.
 def open_strided_window(
@@ -149,19 +152,26 @@ class NoopPair:
     @staticmethod
     def count_windows() -> int: ...
 
+# The MRs of a region of host memory on one device. Rails that are given the table see each later replacement.
+class PieceTable:
+    # Each piece is (offset, size, address, lkey, rkey, address of its ibv_mr). Both starts and ends must ascend.
+    def replace(self, pieces: Sequence[tuple[int, int, int, int, int, int]], /) -> None: ...
+    # Returns the lkeys that were in the table when a transfer began that has outlasted a replacement.
+    def list_held_keys(self) -> list[int]: ...
+
 # An outgoing RDMA connection to one peer, over one or more connected pyverbs queue pairs (rails). The caller must keep each queue
 # pair open until gone_rails() reports that the link has stopped using it.
 class VerbsLink(Link, metaclass=ABCMeta):
     # Adds the connected queue pair `pair` to the link, and returns its rail ID.
     #   sock_fd: The socket on which the handshake took place.
-    #   local_keys: The lkey of each local region, or for GPU memory its ranges with their lkeys.
+    #   local_keys: The lkey or PieceTable of each local region, or for GPU memory its ranges with their lkeys.
     #   mailbox: (address, rkey, number of slots) of the peer's buffer in which this end reports completed writes.
     #   regions: (address, size, rkey, readable) of each region of the target.
     def add_rail(
         self,
         sock_fd: int,
         pair: object,
-        local_keys: list[int | _Ranges],
+        local_keys: list[int | _Ranges | PieceTable],
         mailbox: tuple[int, int, int],
         regions: list[tuple[int, int, int, bool]],
     ) -> int: ...
@@ -191,7 +201,7 @@ def connect_verbs(endpoint: Endpoint) -> VerbsLink: ...
 def register_iova(endpoint: Endpoint, iova: int, size: int) -> int: ...
 
 # Adds a queue pair (rail) to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). Raises ValueError
-# if the link has ended. `regions` has the local pyverbs MRs by region ID, or for GPU memory its writable ranges and their rkeys.
+# if the link has ended. `regions` has each region's pyverbs MR or PieceTable, or for GPU memory its writable ranges and rkeys.
 # `mailbox` is the buffer of 128-byte slots in which the sender reports completed writes. Both, and the queue pair, must stay
 # valid while served_rails() lists the rail. `key_policy` is (whether to hand out the MRs' own rkeys instead of binding memory
 # windows, windows to preallocate, windows per transfer); see KeyPolicy in verbs.hpp.
@@ -207,7 +217,7 @@ def serve_verbs(
 
 # Returns the (offset, length) of each RDMA memory window that a receiver would bind to let a sender write these byte ranges.
 def plan_key_ranges(
-    offsets: _Words, lengths: _Words, max_count: int, stride: int = 0, num_copies: int = 1
+    offsets: _Words, lengths: _Words, max_count: int, stride: int = 0, num_copies: int = 1, pieces: int | PieceTable = 0
 ) -> list[tuple[int, int]]: ...
 
 # Moves an initialized queue pair to the ready-to-send state without holding the GIL. `gid` is the peer's, and `fields` have

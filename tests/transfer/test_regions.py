@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path as FilePath
 
 import numpy as np
@@ -63,20 +64,12 @@ def test_peers_get_the_size_kind_and_access_of_memfd_file_and_private_memory_reg
     ]
 
 
-def test_sparse_shared_memory_file_of_a_peer_is_not_memory_mapped() -> None:
-    """A page that was never written would be taken from the machine, for us, when it is read."""
-    size = 1 << 20
-    whole = SharedArena(size, seed=1)
-    try:
-        info = RegionInfo(size, RegionKind.MEMFD, 0, True)
-        assert peer_memories([info], [whole.fd], 1, readable_only=False)[0][0] == 0
-        holes = os.memfd_create("holes", os.MFD_ALLOW_SEALING)
-        os.ftruncate(holes, size)
-        fcntl.fcntl(holes, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
-        assert peer_memories([info], [holes], 1, readable_only=False)[0][0] == 1
-        os.close(holes)
-    finally:
-        whole.close()
+def test_sparse_region_is_registered_without_touching_a_page(regions: Regions) -> None:
+    with closing(SharedArena(1 << 28)) as store:
+        region = regions.register(store.bytes, store.fd, is_sparse=True)
+        regions.extend(region, [(0, 4096)])
+        assert os.fstat(store.fd).st_blocks == 0
+    assert [regions.told(path)[region].readable for path in (Path.SHM, Path.TCP, Path.RDMA)] == [True, True, False]
 
 
 def test_shm_handshake_does_not_share_memory_that_peers_may_not_read(regions: Regions, arena: SharedArena) -> None:

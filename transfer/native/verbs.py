@@ -11,6 +11,7 @@ from kvferry.errors import ConfigError
 from kvferry.transfer import native
 
 if TYPE_CHECKING:
+    from kvferry.native._core import PieceTable as PieceTable  # noqa: PLC0414 - other modules use it, but it is not public
     from kvferry.native._core import (
         VerbsLink,
         connect_pair,
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 else:
     try:
         from kvferry.native._core import (
+            PieceTable,
             VerbsLink,
             connect_pair,
             connect_verbs,
@@ -37,7 +39,7 @@ else:
         )
     except ImportError:  # kvferry's C++ extension is missing or was built without the libibverbs headers.
         VerbsLink = connect_pair = connect_verbs = post_writes = register_iova = serve_verbs = served_rails = try_pair = None
-        end_served_rail = None
+        PieceTable = end_served_rail = None
 
 __all__ = [
     "VerbsLink",

@@ -6,8 +6,10 @@ import contextlib
 import errno
 import logging
 import threading
+import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import chain, zip_longest
 from typing import Protocol
@@ -23,13 +25,16 @@ from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.address import MAX_ADDRESSES, PortAddress, PortGid
 from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue
-from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port, discover, node_of_memory
+from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port, discover
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
 from kvferry.transfer.verbs.efa import has_only_efa
 from kvferry.transfer.verbs.faults import translate_errors
 from kvferry.transfer.verbs.gid import find_routes, rank_gids, require_supported
+from kvferry.transfer.verbs.host_region import HostRegion, ShouldStop
 from kvferry.transfer.verbs.inventory import Inventory
-from kvferry.transfer.verbs.memories import DeviceMemory, HostMemory
+from kvferry.transfer.verbs.memories import DeviceMemory, HostMemory, PiecedMemory
+from kvferry.transfer.verbs.numa import find_node_of_page
+from kvferry.transfer.verbs.pieces import Range, plan_pieces
 from kvferry.transfer.verbs.port_uses import PortUses
 from kvferry.transfer.verbs.routes.peers import KnownPeers
 from kvferry.transfer.verbs.selection import choose_inbound, list_expected_ports, select_ports, shuffle_key
@@ -42,6 +47,10 @@ __all__ = ["Adapters", "Registered", "Way", "Ways", "allowed_ports", "find_expec
 log = logging.getLogger(__name__)
 
 _POOL = 0
+_MAINTAIN_SECONDS = 0.05
+"""How long the port watcher's thread registers or releases pieces of one pool before it looks for failed ports again."""
+
+_Memory = HostMemory | PiecedMemory | DeviceMemory
 
 
 def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: RdmaSettings = DEFAULT_RDMA) -> tuple[Port, ...]:
@@ -118,7 +127,9 @@ def _probe_ports(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[
                 require_supported(port)
                 adapter = opened.enter_context(contextlib.closing(Adapter(port)))
                 sending_queue(adapter).close()
-                opened.enter_context(contextlib.closing(adapter.register(memory.ctypes.data, len(memory), readable=False)))
+                for offset, nbytes in plan_pieces([(0, len(memory))]):
+                    mr = adapter.register(memory.ctypes.data + offset, nbytes, readable=False)
+                    opened.enter_context(contextlib.closing(mr))
             except KvferryError as error:
                 failures.append(error)
             else:
@@ -145,18 +156,25 @@ class _RailOwner(Protocol):
 
 @dataclass(eq=False)
 class _Opened:
-    """An open RDMA device, its memory registrations by region ID, and the number of connections being set up on it."""
+    """An open RDMA device, its memory registrations by region ID, and the number of threads that need it to stay open."""
 
     adapter: Adapter
     regions: dict[int, Registered] = field(default_factory=dict)
     num_users: int = 0
+
+    def list_host_regions(self) -> list[HostRegion]:
+        return [each.mr for each in tuple(self.regions.values()) if isinstance(each.mr, HostRegion)]
+
+    def release(self, should_stop: ShouldStop) -> bool:
+        """Deregister the replaced pieces that no transfer uses any more. Return False if it has stopped early."""
+        return all(region.release(should_stop) for region in self.list_host_regions())
 
 
 class Adapters:
     """The open RDMA devices of a KV pool, one :class:`Adapter` per port. Thread-safe.
 
     The set of ports is fixed unless a ``PortWatcher`` updates it as the host's ports change. A port that is down stays open,
-    because registering the pool's memory again takes seconds.
+    because registering the pool's memory again takes seconds to minutes.
 
     Attributes:
         uses: Per-port traffic and failure counters, which outgoing links update.
@@ -180,9 +198,12 @@ class Adapters:
         self._lock = threading.Condition()
         # Serializes slow operations: opening or closing devices and registering memory. Take it before _lock.
         self._changing = threading.Lock()
+        # Held while a region is extended, which leaves _changing free until the new pieces are ready. Take it first.
+        self._extending = threading.Lock()
         self._opened: list[_Opened] = []
+        self._joining: list[_Opened] = []  # These ports have appeared later, and do not have all pieces yet.
         self._retired: list[_Opened] = []
-        self._memories: dict[int, HostMemory | DeviceMemory] = {}
+        self._memories: dict[int, _Memory] = {}
         self._numa_node: int | None = None  # The NUMA node that holds the KV pool.
         self._inventory = Inventory(DEFAULT_RDMA)
         self._owners: weakref.WeakSet[_RailOwner] = weakref.WeakSet()
@@ -196,12 +217,99 @@ class Adapters:
     def __len__(self) -> int:
         return len(self.ports)
 
-    def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool) -> None:
-        """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit."""
-        host = HostMemory(memory.ctypes.data, len(memory), readable)
+    def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool, is_sparse: bool = False) -> None:
+        """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit.
+
+        If it ``is_sparse``, none of it is registered until :meth:`extend`, and peers cannot read it.
+        """
+        address = memory.ctypes.data
+        whole = [(0, len(memory))]
+        # Memory that peers read must be one MR, because a handshake carries only one rkey for each region.
+        has_pieces = is_sparse or (not readable and len(plan_pieces(whole)) > 1)
+        host = PiecedMemory(address, len(memory)) if has_pieces else HostMemory(address, len(memory), readable)
         with self._changing:
             self._add_region(region, host, {each: host.register(each.adapter) for each in self._opened})
             self._locate_pool()
+        if has_pieces and not is_sparse:
+            try:
+                self.extend(region, whole)
+            except KvferryError:
+                self.deregister(region)
+                raise
+
+    def extend(self, region: int, ranges: Sequence[Range]) -> None:
+        """Register more (offset, size) ranges of a sparse region on every device, or on none if this raises KvferryError.
+
+        Transfers, handshakes and port changes go on meanwhile.
+        """
+        with self._extending:
+            memory = self._memories.get(region)
+            if not isinstance(memory, PiecedMemory):
+                raise ConfigError(f"cannot extend region {region}", why="it is closed, or is not sparse")
+            if any(offset < 0 or not 0 <= nbytes <= memory.nbytes - offset for offset, nbytes in ranges):
+                raise ValueError(f"a range lies outside the region's {memory.nbytes} bytes")
+            try:
+                self._replace_pieces(region, memory, plan_pieces([*memory.pieces, *ranges]))
+            except BaseException:
+                with self._changing:
+                    self._publish_pieces(region, memory)
+                raise
+            finally:
+                self._call_in_parallel(self._opened, lambda opened: opened.release(lambda: self.is_closed))
+
+    def _replace_pieces(self, region: int, memory: PiecedMemory, pieces: Sequence[Range]) -> None:
+        def prepare(opened: _Opened) -> None:
+            opened.release(lambda: self.is_closed)  # Pieces that transfers held until now count against the locked-memory limit.
+            try:
+                opened.regions[region].mr.prepare(pieces, lambda: self.is_closed)
+            except KvferryError as error:
+                failures[opened] = error
+
+        failures: dict[_Opened, KvferryError] = {}
+        prepared: list[_Opened] = []
+        while True:
+            with self._changing:
+                if self.is_closed:
+                    raise ConfigError(f"cannot extend region {region}", why="RDMA devices are being closed")
+                self._raise_unless_removed(failures)
+                remaining = [each for each in self._opened if each not in prepared]  # A port may have joined meanwhile.
+                if not remaining:
+                    memory.pieces = pieces
+                    self._publish_pieces(region, memory)
+                    self._locate_pool()
+                    return
+            self._call_in_parallel(remaining, prepare)
+            prepared += remaining
+
+    def _raise_unless_removed(self, failures: dict[_Opened, KvferryError]) -> None:
+        """Raise the error of the first device that is still there. One that has been removed must not end a store's growth."""
+        for opened, error in failures.items():
+            if self.is_following and opened in self._opened and self._refresh(opened):
+                self._publish([opened.adapter.port])
+            if opened in self._opened:
+                raise error
+
+    def _publish_pieces(self, region: int, memory: PiecedMemory) -> None:
+        for each in self._opened:
+            each.regions[region].mr.publish(memory.pieces)
+
+    def _call_in_parallel(self, candidates: Sequence[_Opened], call: Callable[[_Opened], object]) -> None:
+        """Call ``call`` with each device that is still in use, and keep those open. Each pins every page by itself."""
+        with self._lock:
+            devices = [each for each in candidates if each in self._opened]
+            for each in devices:
+                each.num_users += 1
+        try:
+            with (
+                translate_errors("cannot register memory with the RDMA devices"),
+                ThreadPoolExecutor(max(1, len(devices)), "kvferry-register") as threads,
+            ):
+                list(threads.map(call, devices))
+        finally:
+            with self._lock:
+                for each in devices:
+                    each.num_users -= 1
+                self._lock.notify_all()
 
     def register_dma_buf(self, region: int, fd: int, offset: int, nbytes: int) -> None:
         """Register ``nbytes`` of GPU memory, at ``offset`` in the dma-buf ``fd``, on every RDMA device. Peers cannot write it."""
@@ -229,10 +337,10 @@ class Adapters:
 
     def deregister(self, region: int) -> None:
         """Deregister a memory region from every RDMA device. If a peer reads it afterwards, that peer's queue pair fails."""
-        with self._changing:
+        with self._extending, self._changing:
             with self._lock:
                 memory = self._memories.pop(region, None)
-                registrations = [each.regions.pop(region, None) for each in (*self._opened, *self._retired)]
+                registrations = [each.regions.pop(region, None) for each in (*self._opened, *self._joining, *self._retired)]
             for registered in filter(None, registrations):
                 registered.mr.close()
             if memory is not None:
@@ -333,8 +441,9 @@ class Adapters:
         # Wake the thread that watches the RDMA ports, so that it can exit if no other block pool still needs it.
         self.request_scan()
         with self._changing, contextlib.ExitStack() as cleanup, self._lock:
-            closing = [*self._opened, *self._retired]
+            closing = [*self._opened, *self._joining, *self._retired]
             self._opened = []
+            self._joining = []
             self._retired = []
             self.ports = ()
             self._lock.wait_for(lambda: not any(each.num_users for each in closing))
@@ -367,15 +476,32 @@ class Adapters:
                 self._publish([each.adapter.port for each in changed])
 
     def maintain(self, now: float) -> None:
-        """Close the devices of lost ports once their queue pairs have ended, and open the active ports that are not open yet."""
+        """Close the devices of lost ports once their queue pairs have ended, and open the active ports that are not open yet.
+
+        Registering or releasing a large pool takes many calls. Each one that leaves work requests the next.
+        """
+        deadline = time.monotonic() + _MAINTAIN_SECONDS
+
+        def should_stop() -> bool:
+            if time.monotonic() < deadline:
+                return False
+            self.request_scan()
+            return True
+
         with self._changing:
+            for each in self._joining:
+                if self._inventory.find(each.adapter.port) is None:
+                    self._retire(each)
             if self._opened or self._retired:
                 self._review_rails()
-                self._close_retired()
+                self._close_retired(should_stop)
+            for each in self._opened:
+                if not each.release(should_stop):
+                    break
         for port in self._inventory.list_due(self.ports, now):
             with self._changing:
-                if not self.is_closed:
-                    self._try_open(port, now)
+                if self.is_closed or not self._try_open(port, now, should_stop):
+                    break
 
     def _refresh(self, opened: _Opened) -> bool:
         """Query an open port's state again, or stop using the port if its device is gone. Return whether anything has changed."""
@@ -405,37 +531,66 @@ class Adapters:
                 self._changing.release()
         self.request_scan()
 
-    def _try_open(self, port: Port, now: float) -> None:
+    def _try_open(self, port: Port, now: float, should_stop: ShouldStop) -> bool:
+        """Open ``port``, or go on registering memory on it. Return False if that has stopped early."""
+        opened = next((each for each in self._joining if self._inventory.find(each.adapter.port) == port), None)
         try:
-            with translate_errors(f"{port} cannot be set up"), contextlib.ExitStack() as cleanup:
-                require_core()
-                require_supported(port)
-                adapter = cleanup.enter_context(contextlib.closing(Adapter(port)))
-                sending_queue(adapter).close()
-                regions = {region: memory.register(adapter) for region, memory in self._memories.items()}
-                cleanup.pop_all()
+            with translate_errors(f"{port} cannot be set up"):
+                if opened is None:
+                    require_core()
+                    require_supported(port)
+                    opened = _Opened(Adapter(port))
+                    self._joining = [*self._joining, opened]
+                    sending_queue(opened.adapter).close()
+                elif opened.adapter.port != port:
+                    opened.adapter.refresh(port)
+                if not self._catch_up(opened, should_stop):
+                    return False
         except KvferryError as error:
             if self._inventory.record_failure(port, f"{error.what}: {error.why}", now):
                 log.warning("cannot use an RDMA port yet %s", shown(error=error))
-            return
+            if opened is not None:
+                self._retire(opened)
+                self._close_retired(should_stop)
+            return True
         self._inventory.record_success(port)
+        self._joining = [each for each in self._joining if each is not opened]
         with self._lock:
-            self._opened = [*self._opened, _Opened(adapter, regions)]
-        log.info("RDMA port opened %s", _describe(adapter))
+            self._opened = [*self._opened, opened]
+        log.info("RDMA port opened %s", _describe(opened.adapter))
         self._publish([port])
         self._locate_pool()
+        return True
+
+    def _catch_up(self, opened: _Opened, should_stop: ShouldStop) -> bool:
+        """Register on a new port what the others have. Return False if that has stopped early."""
+        for region, memory in self._memories.items():
+            if region not in opened.regions:
+                opened.regions[region] = memory.register(opened.adapter)
+            if isinstance(memory, PiecedMemory):
+                host: HostRegion = opened.regions[region].mr
+                if not host.prepare(memory.pieces, should_stop):
+                    return False
+                host.publish(memory.pieces)
+        return True
 
     def _retire(self, opened: _Opened) -> None:
         opened.adapter.is_retired = True
         with self._lock:
             self._opened = [each for each in self._opened if each is not opened]
+            self._joining = [each for each in self._joining if each is not opened]
             self._retired.append(opened)
 
-    def _close_retired(self) -> None:
+    def _close_retired(self, should_stop: ShouldStop) -> None:
         with self._lock:
             unused = [each for each in self._retired if not (each.num_users or each.adapter.queues)]
-            self._retired = [each for each in self._retired if each not in unused]
         for each in unused:
+            for region in each.list_host_regions():
+                region.publish(())
+            if not each.release(should_stop):
+                return
+            with self._lock:
+                self._retired.remove(each)
             try:
                 each.adapter.close()
             except KvferryError as error:
@@ -456,7 +611,7 @@ class Adapters:
         for owner in owners:
             owner.review_rails()
 
-    def _add_region(self, region: int, memory: HostMemory | DeviceMemory, registrations: dict[_Opened, Registered]) -> None:
+    def _add_region(self, region: int, memory: _Memory, registrations: dict[_Opened, Registered]) -> None:
         with self._lock:
             self._memories[region] = memory
             for opened, registered in registrations.items():
@@ -465,9 +620,13 @@ class Adapters:
     def _locate_pool(self) -> None:
         pool = self._memories.get(_POOL)
         # The pool's NUMA node matters only for choosing among several ports.
-        if isinstance(pool, HostMemory) and self._numa_node is None and len(self._opened) > 1:
-            with translate_errors("cannot find the NUMA node of the KV pool"):
-                self._numa_node = node_of_memory(pool.address)
+        if self._numa_node is not None or len(self._opened) < 2:
+            return
+        if isinstance(pool, HostMemory):
+            self._numa_node = find_node_of_page(pool.address)
+        elif isinstance(pool, PiecedMemory) and pool.pieces:
+            first_offset, _ = pool.pieces[0]
+            self._numa_node = find_node_of_page(pool.address + first_offset)
 
     @contextlib.contextmanager
     def _use(self, port: Port, gid: Gid) -> Iterator[Way]:

@@ -10,12 +10,14 @@ from dataclasses import dataclass
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, DmaBufRegion, Piece
 from kvferry.transfer.verbs.faults import translate_errors
+from kvferry.transfer.verbs.host_region import HostRegion
+from kvferry.transfer.verbs.pieces import Range
 from kvferry.transfer.verbs.way import Registered
 
 
 @dataclass(frozen=True, slots=True)
 class HostMemory:
-    """A range of host memory to register on RDMA devices. Its owner must keep it mapped until it is deregistered."""
+    """A range of host memory to register as one MR on each device. Its owner must keep it mapped until it is deregistered."""
 
     address: int
     nbytes: int
@@ -24,6 +26,22 @@ class HostMemory:
     def register(self, adapter: Adapter) -> Registered:
         mr = adapter.register(self.address, self.nbytes, readable=self.is_readable)
         return Registered(mr, self.address, self.is_readable)
+
+    def close(self) -> None:
+        pass
+
+
+@dataclass(slots=True)
+class PiecedMemory:
+    """A range of host memory, of which only ``pieces`` are to be registered. Its owner must keep them mapped."""
+
+    address: int
+    nbytes: int
+    pieces: Sequence[Range] = ()
+
+    def register(self, adapter: Adapter) -> Registered:
+        """Return a registration that has no piece yet."""
+        return Registered(HostRegion(adapter, self.address, self.nbytes), self.address, False)
 
     def close(self) -> None:
         pass

@@ -78,6 +78,11 @@ def _define_region() -> Any:
                 self._field = field
                 deregister(placeholder)
 
+        @property
+        def pointer(self) -> int | None:
+            """The address of the ``ibv_mr``, which the native core also reads."""
+            return None if self._field is None else self._field.value
+
         def close(self) -> None:
             with self._lock:
                 if self._field is not None and self._field.value:

@@ -12,6 +12,7 @@ from kvferry.transfer.protocol.wire import RailInfo
 from kvferry.transfer.verbs.adapters import Way
 from kvferry.transfer.verbs.connection import Queue, QueueAddress
 from kvferry.transfer.verbs.dmabuf_region import DmaBufRegion
+from kvferry.transfer.verbs.host_region import HostRegion
 from kvferry.transfer.verbs.way import Condition
 
 __all__ = ["SLOT_BYTES", "ServedRail"]
@@ -88,9 +89,9 @@ class ServedRail:
         """The pyverbs memory regions (MRs) of this side's registered buffers, indexed by region ID.
 
         For GPU memory, the entry is instead a list with the (offset, size, address, rkey) of each range that peers may write.
+        For host memory that is registered in pieces, it is their table.
         """
-        mrs = [region and region.mr for region in self._way.regions]
-        return [mr.writable if isinstance(mr, DmaBufRegion) else mr for mr in mrs]
+        return [_unwrap(region and region.mr) for region in self._way.regions]
 
     @property
     def key_policy(self) -> tuple[bool, int, int]:
@@ -103,7 +104,7 @@ class ServedRail:
         budget = self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
         if settings.uses_region_keys or any(region and isinstance(region.mr, DmaBufRegion) for region in self._way.regions):
             return True, 0, 0
-        nbytes = sum(int(region.length) for region in self.regions if region)
+        nbytes = sum(int(region.mr.length) for region in self._way.regions if region)
         return False, min(_MAX_SPARE_WINDOWS, nbytes // _BYTES_PER_SPARE_WINDOW, budget), min(settings.max_windows, budget)
 
     def info(self) -> RailInfo:
@@ -121,3 +122,9 @@ class ServedRail:
         self._queue.close()
         if self._registered is not None:
             self._registered.close()
+
+
+def _unwrap(mr: Any) -> Any:
+    if isinstance(mr, DmaBufRegion):
+        return mr.writable
+    return mr.lkey if isinstance(mr, HostRegion) else mr

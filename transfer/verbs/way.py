@@ -24,7 +24,7 @@ class Registered:
     """A local region's registration on one device.
 
     Attributes:
-        mr: The pyverbs memory region, or a :class:`DmaBufRegion`.
+        mr: The pyverbs memory region, a :class:`HostRegion` or a :class:`DmaBufRegion`.
         address: Virtual address of the first byte.
         readable: Whether peers may read the region with RDMA READ.
     """

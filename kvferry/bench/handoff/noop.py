@@ -68,6 +68,8 @@ class NoopProvider:
 
 
 class _Region:
+    pointer = 0
+
     def __init__(self, length: int) -> None:
         self.length = length
         self.lkey = self.rkey = secrets.randbits(32)

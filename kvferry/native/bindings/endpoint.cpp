@@ -151,6 +151,7 @@ void bind_endpoint(nb::module_& m) {
             }
             self.memories.clear();
         });
+    m.def("set_max_mapped_bytes", [](uint64_t nbytes) { return PeerMapping::max_mapped_bytes.exchange(nbytes); });
     m.def("open_strided_window", &open_strided_window);
 }
 

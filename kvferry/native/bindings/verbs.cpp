@@ -47,13 +47,38 @@ LocalKeys read_local_keys(nb::handle python) {
     return nb::isinstance<nb::list>(python) ? read_ranges(python) : make_host_keys(nb::cast<uint32_t>(python));
 }
 
+// Rails share the table, and may release it on threads that do not hold the GIL.
+struct PyPieceTable {
+    std::shared_ptr<PieceTable> table = std::make_shared<PieceTable>();
+};
+
+// Takes the (offset, length, address, lkey, rkey, ibv_mr pointer) of each piece of host memory.
+void replace_pieces(PyPieceTable& self,
+                    const std::vector<std::tuple<uint64_t, uint64_t, uint64_t, uint32_t, uint32_t, uintptr_t>>& rows) {
+    Pieces pieces;
+    for (auto [offset, length, address, lkey, rkey, mr] : rows) {
+        require(pieces.keys.empty() || pieces.keys.back().offset < offset, "the pieces must be in ascending order");
+        pieces.keys.push_back({offset, length, offset, lkey, 0});
+        pieces.mrs.push_back({reinterpret_cast<ibv_mr*>(mr), address, rkey});
+    }
+    self.table->replace(std::move(pieces));
+}
+
+std::shared_ptr<PieceTable> read_piece_table(nb::handle python) {
+    if (nb::isinstance<PyPieceTable>(python)) return nb::cast<PyPieceTable&>(python).table;
+    return std::make_shared<PieceTable>(Pieces{read_local_keys(python), {}});
+}
+
 ServedRegion read_served_region(nb::handle python, nb::handle qp, const KeyPolicy& policy) {
     if (python.is_none()) return {};
     if (nb::isinstance<nb::list>(python)) {
         require(policy.region_keys, "device memory needs region keys");
         return {nullptr, read_ranges(python)};
     }
-    return {nb::isinstance<NoopPair>(qp) ? nb::cast<NoopPair&>(qp).region() : unwrap_mr(python), {}};
+    if (nb::isinstance<PyPieceTable>(python)) return {read_piece_table(python), {}};
+    ibv_mr* mr = nb::isinstance<NoopPair>(qp) ? nb::cast<NoopPair&>(qp).region() : unwrap_mr(python);
+    HostMr whole{mr, reinterpret_cast<uint64_t>(mr->addr), mr->rkey};
+    return {std::make_shared<PieceTable>(Pieces{make_host_keys(mr->lkey), {whole}}), {}};
 }
 
 // `fields` has the names of ibv_qp_attr, ibv_ah_attr and ibv_global_route.
@@ -96,13 +121,17 @@ struct PyVerbsLink : PyLink {
 
 void bind_verbs(nb::module_& m) {
     using RegionTuple = std::tuple<uint64_t, uint64_t, uint32_t, bool>;
+    nb::class_<PyPieceTable>(m, "PieceTable")
+        .def(nb::init<>())
+        .def("replace", &replace_pieces)
+        .def("list_held_keys", [](PyPieceTable& self) { return self.table->list_held_keys(); });
     nb::class_<PyVerbsLink, PyLink>(m, "VerbsLink")
         .def(
             "add_rail",
             [](const PyVerbsLink& self, int sock, nb::handle qp, nb::list local_keys,
                std::tuple<uint64_t, uint32_t, uint32_t> mailbox, const std::vector<RegionTuple>& regions) {
-                std::vector<LocalKeys> local;
-                for (nb::handle keys : local_keys) local.push_back(read_local_keys(keys));
+                PieceTables local;
+                for (nb::handle keys : local_keys) local.push_back(read_piece_table(keys));
                 std::vector<RemoteRange> remote;
                 for (auto& [address, size, key, readable] : regions) remote.push_back({0, size, address, key, readable});
                 auto [address, key, slots] = mailbox;
@@ -160,13 +189,13 @@ void bind_verbs(nb::module_& m) {
         "key_policy"_a = nb::make_tuple(false, 0, 0));
     m.def(
         "plan_key_ranges",
-        [](Words offsets, Words lengths, size_t max_count, uint64_t stride, uint64_t num_copies) {
+        [](Words offsets, Words lengths, size_t max_count, uint64_t stride, uint64_t num_copies, nb::handle pieces) {
             require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
             ByteSet bytes(offsets.data(), lengths.data(), lengths.size());
             require(bytes.repeat(stride, num_copies, INT64_MAX), "the copies must not interleave");
-            return plan_key_ranges(bytes, max_count);
+            return plan_key_ranges(bytes, max_count, read_piece_table(pieces)->get()->keys);
         },
-        "offsets"_a, "lengths"_a, "max_count"_a, "stride"_a = 0, "num_copies"_a = 1);
+        "offsets"_a, "lengths"_a, "max_count"_a, "stride"_a = 0, "num_copies"_a = 1, "pieces"_a = 0);
     m.def("connect_pair", &connect_without_gil);
     m.def(
         "try_pair",

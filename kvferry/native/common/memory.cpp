@@ -1,17 +1,16 @@
 #include "common/memory.hpp"
 
 #include <sys/mman.h>
-#include <sys/stat.h>
 #include <sys/uio.h>
 
 #include <algorithm>
 #include <chrono>
+#include <thread>
 
 #include "common/copying.hpp"
 
 // The wheel is built with headers that predate Linux 5.14, but usually runs on a newer kernel. An older one returns EINVAL.
-#ifndef MADV_POPULATE_READ
-#define MADV_POPULATE_READ 22
+#ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23
 #endif
 
@@ -68,35 +67,40 @@ PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint6
     : source_(source), pid_(pid), address_(address), size_(size), readable_(readable) {
     if (source_ == Source::process) return;
     fd_ = Fd::copy_of(fd);
-    if (source_ == Source::file) return;
-    // Never map a file that its owner can truncate: a later access would raise SIGBUS.
-    int seals = fcntl(fd_.get(), F_GET_SEALS);
-    if (seals < 0 || !(seals & F_SEAL_SHRINK))
-        throw std::invalid_argument("a mapped peer region must be a memfd sealed against shrinking");
-    struct stat status;
-    if (fstat(fd_.get(), &status) != 0) throw_errno("fstat");
-    // Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
-    mapped_ = static_cast<uint64_t>(status.st_size);
-    if (mapped_ < size_) throw std::system_error(EINVAL, std::generic_category(), "the peer's file is smaller than its region");
-    if (mapped_ == 0) return;
-    void* at = mmap(nullptr, mapped_, PROT_READ, MAP_SHARED, fd_.get(), 0);
-    if (at == MAP_FAILED) throw_errno("mmap");
-    base_ = static_cast<uint8_t*>(at);
-    madvise(base_, mapped_, MADV_HUGEPAGE);  // Best effort: most kernels disable this for shared memory.
-    madvise(base_, mapped_, MADV_POPULATE_READ);  // Best effort: keeps page faults out of the first transfers.
+    if (source_ == Source::mapped) mapping_ = std::make_unique<PeerMapping>(fd_.get(), size_);
 }
 
+// If the peer has died, whoever drops the last reference to its file frees every page of it. That takes seconds for a
+// store, and the caller may hold the GIL or serve other links.
 PeerMemory::~PeerMemory() {
-    if (base_) munmap(base_, mapped_);
+    constexpr uint64_t kMaxInlineBytes = 32 << 20;
+    if (!fd_ || size_ <= kMaxInlineBytes) return;
+    if (mapping_) fd_.reset();  // The mapping refers to the file too.
+    try {
+        std::thread([mapping = std::move(mapping_), fd = std::move(fd_)] {}).detach();
+    } catch (const std::system_error&) {  // No thread can be started, so this one has released the file.
+    }
 }
 
 Status PeerMemory::copy(uint8_t* dst, const Extent* extents, size_t count) const {
     switch (source_) {
-        case Source::mapped: copy_extents(dst, base_, extents, count); return Status::ok;
+        case Source::mapped: return copy_mapped(dst, extents, count);
         case Source::file: return copy_file(dst, extents, count);
         case Source::process: return copy_process(dst, extents, count);
     }
     return Status::malformed;
+}
+
+Status PeerMemory::copy_mapped(uint8_t* dst, const Extent* extents, size_t count) const {
+    size_t first = 0;  // The extents from here on are mapped, and have not been copied yet.
+    for (size_t i = 0; i < count; ++i) {
+        if (mapping_->prepare_read(extents[i].src, extents[i].length)) continue;
+        copy_extents(dst, mapping_->base(), extents + first, i - first);
+        first = i + 1;
+        if (Status status = copy_file(dst, extents + i, 1); status != Status::ok) return status;
+    }
+    if (mapping_->base()) copy_extents(dst, mapping_->base(), extents + first, count - first);
+    return Status::ok;
 }
 
 Status PeerMemory::copy_file(uint8_t* dst, const Extent* extents, size_t count) const {

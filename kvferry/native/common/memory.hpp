@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "common/frames.hpp"
+#include "common/peer_mapping.hpp"
 #include "common/status.hpp"
 #include "common/system.hpp"
 
@@ -100,6 +101,7 @@ public:
     Status copy(uint8_t* dst, const Extent* extents, size_t count) const;
 
 private:
+    Status copy_mapped(uint8_t* dst, const Extent* extents, size_t count) const;
     Status copy_file(uint8_t* dst, const Extent* extents, size_t count) const;
     Status copy_process(uint8_t* dst, const Extent* extents, size_t count) const;
 
@@ -109,8 +111,7 @@ private:
     uint64_t address_;
     uint64_t size_;
     bool readable_;
-    uint8_t* base_ = nullptr;
-    uint64_t mapped_ = 0;
+    std::unique_ptr<PeerMapping> mapping_;
 };
 
 using PeerMemories = std::vector<std::unique_ptr<PeerMemory>>;

@@ -41,16 +41,6 @@ const VerbsLibrary& library(const ibv_qp* qp) {
     return loaded;
 }
 
-// Returns the last of `count` sorted ranges that starts at or before `offset`, or else the first. The search is
-// branchless because page order is unpredictable: over 256 ranges it takes 10 ns, against 50 ns for std::upper_bound.
-const RemoteRange* find_range(const RemoteRange* found, size_t count, uint64_t offset) {
-    for (size_t left = count; left > 1; left -= left / 2) {
-        const RemoteRange* middle = found + left / 2;
-        found = middle->offset <= offset ? middle : found;
-    }
-    return found;
-}
-
 }  // namespace
 
 bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_t count) {
@@ -78,9 +68,11 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
         const RemoteRange range = *find_range(first, static_cast<size_t>(end - first), remote);
         uint64_t within = remote - range.offset, address = range.address + within;
         if (remote < range.offset || within > range.length || length > range.length - within) return false;
-        if (local - piece.offset >= piece.length) piece = *find_range(to.local.data(), to.local.size(), local);
+        if (!piece.contains(local, length)) {
+            piece = *find_range(to.local.data(), to.local.size(), local);
+            if (!piece.contains(local, length)) return false;
+        }
         uint64_t into = local - piece.offset;
-        if (into >= piece.length || length > piece.length - into) return false;
         *element = {to.base + piece.address + into, static_cast<uint32_t>(length), piece.key};
         if (address == next_address && range.key == key && num_sges < to.max_sges) {
             request[-1].num_sge = static_cast<int>(++num_sges);

@@ -17,20 +17,28 @@ struct RemoteRange {
     uint64_t address;
     uint32_t key;
     uint32_t readable;
+
+    bool contains(uint64_t start, uint64_t nbytes) const {
+        uint64_t within = start - offset;
+        return within < length && nbytes <= length - within;
+    }
 };
 
-// The lkeys of a local region, in ascending order, with addresses relative to the region's base. Host memory has one range.
-// Device memory has the base 0, and a range for each piece that is contiguous in one dma-buf.
+// Returns the last of `count` sorted ranges that starts at or before `offset`, or else the first. The search is
+// branchless because page order is unpredictable: over 256 ranges it takes 10 ns, against 50 ns for std::upper_bound.
+inline const RemoteRange* find_range(const RemoteRange* found, size_t count, uint64_t offset) {
+    for (size_t left = count; left > 1; left -= left / 2) {
+        const RemoteRange* middle = found + left / 2;
+        found = middle->offset <= offset ? middle : found;
+    }
+    return found;
+}
+
+// The lkeys of a local region, in ascending order, with addresses relative to the region's base. Host memory has a range for
+// each MR. Device memory has the base 0, and a range for each piece that is contiguous in one dma-buf.
 using LocalKeys = std::vector<RemoteRange>;
 
 inline LocalKeys make_host_keys(uint32_t key) { return {{0, UINT64_MAX, 0, key, 0}}; }
-
-// A region as the target of a rail exposes it: the MR of host memory, or the writable pieces of device memory with the
-// rkeys of their dma-bufs. Both are empty if the region is not registered on the rail's device.
-struct ServedRegion {
-    ibv_mr* mr = nullptr;
-    std::vector<RemoteRange> pieces;
-};
 
 // How the target of a rail provides rkeys.
 struct KeyPolicy {

@@ -52,8 +52,7 @@ Status classify_error(ibv_wc_status reason, bool read) {
 
 }  // namespace
 
-uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, std::vector<LocalKeys> local, Mailbox mailbox,
-                             std::vector<RemoteRange> remote) {
+uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox, std::vector<RemoteRange> remote) {
     std::lock_guard lock(mutex_);
     if (ended_) throw std::invalid_argument("the link has ended");
     auto rail = std::make_shared<Rail>(next_rail_++, std::move(sock), qp);
@@ -247,8 +246,8 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
     const Batch& batch = *job.batch;
     bool read = batch.request.read;
     uint64_t id = rail.next_id;
-    Route route{read, reinterpret_cast<uint64_t>(batch.local->base), rail.local[batch.request.local_region], ranges,
-                rail.queue.max_sges()};
+    auto pieces = rail.local[batch.request.local_region]->get();
+    Route route{read, reinterpret_cast<uint64_t>(batch.local->base), pieces->keys, ranges, rail.queue.max_sges()};
     if (!chain_.fill(route, make_wr_id(id, false), job.extents(), job.slice_info().count))
         return finish(rail, job, read ? Status::out_of_range : Status::outside_window);
     Command command = job.command();
@@ -269,7 +268,7 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
     }
     ++rail.next_id;
     if (rail.posted.empty()) rail.busy_since = rail.measured_at = now(), rail.moved = 0;
-    rail.posted.push_back({job, id});
+    rail.posted.push_back({job, id, std::move(pieces)});
     if (rail.queue.post(chain_.linked(), max_chain_)) fail(rail);
 }
 

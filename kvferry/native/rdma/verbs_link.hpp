@@ -10,6 +10,7 @@
 
 #include "common/link.hpp"
 #include "rdma/control_channel.hpp"
+#include "rdma/piece_table.hpp"
 #include "rdma/verbs.hpp"
 
 namespace kvferry {
@@ -27,7 +28,7 @@ public:
     };
     // Adds a rail and returns its ID. `sock` is the handshake socket, `local` holds the lkeys of the local regions and
     // `remote` describes the target's regions. The queue pair must stay open until take_retired() reports the rail.
-    uint32_t add_rail(Fd sock, ibv_qp* qp, std::vector<LocalKeys> local, Mailbox mailbox, std::vector<RemoteRange> remote);
+    uint32_t add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox, std::vector<RemoteRange> remote);
     // Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
     void set_limits(uint64_t max_bytes, uint32_t max_chain);
     // Stops assigning slices to a rail, and retires it once those in flight have completed.
@@ -67,6 +68,7 @@ private:
     struct Posted {
         Job job;
         uint64_t id;
+        std::shared_ptr<const Pieces> pieces;  // Keeps the MRs that the slice reads or writes registered.
         double abort_deadline = INFINITY;  // If the batch was aborted: when the NIC must be done with this slice.
     };
     struct Rail {
@@ -77,7 +79,7 @@ private:
         Fd sock;
         ControlChannel control;
         VerbsQueue queue;
-        std::vector<LocalKeys> local;  // By region ID.
+        PieceTables local;
         Mailbox mailbox{};
         std::vector<RemoteRange> remote;  // The target's regions.
         std::map<ScopeId, Scope> scopes;

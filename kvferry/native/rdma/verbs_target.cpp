@@ -279,40 +279,47 @@ bool VerbsTarget::fence_closed_windows(Rail& rail) {
 }
 
 // A transfer never waits for more than kMaxKeys allocations. The extra windows that it lacked are ready for the next one.
-ByteRuns VerbsTarget::choose_ranges(Rail& rail, const Window& window, size_t max_keys) {
+ByteRuns VerbsTarget::choose_ranges(Rail& rail, const Binding& held, size_t max_keys) {
+    const ByteSet& bytes = held.window->bytes;
+    const LocalKeys& pieces = held.pieces->keys;
     if (rail.control.has_unsent()) max_keys = kMaxKeys;  // Long replies could overflow the control channel.
-    ByteRuns ranges = plan_key_ranges(window.bytes, std::min<size_t>(max_keys, rail.policy.max_keys));
+    ByteRuns ranges = plan_key_ranges(bytes, std::min<size_t>(max_keys, rail.policy.max_keys), pieces);
     size_t num_available = rail.pool ? rail.pool->count_available() : 0;
     if (!rail.pool || ranges.size() <= std::max(kMaxKeys, num_available)) return ranges;
     rail.pool->want(std::min<size_t>(ranges.size(), rail.policy.max_keys), static_cast<size_t>(rail.pool.use_count()));
-    return plan_key_ranges(window.bytes, num_available);
+    return plan_key_ranges(bytes, num_available, pieces);
 }
 
 Status VerbsTarget::bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges) {
     const Window& window = *held.window;
     if (window.region >= rail.regions.size()) return Status::not_registered;
     const ServedRegion& served = rail.regions[window.region];
-    if (!served.pieces.empty()) {  // A dma-buf's rkey covers all of it, so narrower ranges would protect nothing.
-        if (served.pieces.size() > std::min(max_keys, kMaxExtendedKeys)) return Status::out_of_range;
-        ranges = served.pieces;
+    if (!served.device.empty()) {  // A dma-buf's rkey covers all of it, so narrower ranges would protect nothing.
+        if (served.device.size() > std::min(max_keys, kMaxExtendedKeys)) return Status::out_of_range;
+        ranges = served.device;
         return Status::ok;
     }
-    ibv_mr* region = served.mr;
-    if (!region) return Status::not_registered;
-    ByteRuns runs = choose_ranges(rail, window, max_keys);
+    if (!served.host) return Status::not_registered;
+    held.pieces = served.host->get();
+    ByteRuns runs = choose_ranges(rail, held, max_keys);
     if (runs.size() > std::min(max_keys, kMaxExtendedKeys)) return Status::out_of_range;
     if (rail.pool && (held.keys = rail.pool->take(runs.size(), rail.min_serial)).size() < runs.size()) {
         rail.end(Status::peer_lost, std::string("ibv_alloc_mw failed: ") + strerror(errno));
         return Status::peer_lost;
     }
+    const LocalKeys& pieces = held.pieces->keys;
+    std::vector<ibv_mr*> mrs;
     for (auto& [offset, length] : runs) {
-        uint32_t key = rail.pool ? ibv_inc_rkey(held.keys[ranges.size()]->rkey) : region->rkey;
-        ranges.push_back({offset, length, reinterpret_cast<uint64_t>(region->addr) + offset, key, 0});
+        const RemoteRange* piece = find_range(pieces.data(), pieces.size(), offset);
+        const HostMr& host = held.pieces->mrs[static_cast<size_t>(piece - pieces.data())];
+        uint32_t key = rail.pool ? ibv_inc_rkey(held.keys[ranges.size()]->rkey) : host.rkey;
+        ranges.push_back({offset, length, host.address + (offset - piece->offset), key, 0});
+        mrs.push_back(host.mr);
     }
     auto fill = [&](ibv_send_wr& request, size_t i) {
         request.bind_mw.mw = held.keys[i];
         request.bind_mw.rkey = ranges[i].key;
-        request.bind_mw.bind_info = {region, ranges[i].address, ranges[i].length, IBV_ACCESS_REMOTE_WRITE};
+        request.bind_mw.bind_info = {mrs[i], ranges[i].address, ranges[i].length, IBV_ACCESS_REMOTE_WRITE};
     };
     if (!execute_local(rail.queue, IBV_WR_BIND_MW, held.keys.size(), fill)) {
         rail.end(Status::peer_lost, "the RDMA device failed to bind a memory window");

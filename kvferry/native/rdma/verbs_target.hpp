@@ -18,6 +18,7 @@
 #include "common/stream_target.hpp"
 #include "rdma/control_channel.hpp"
 #include "rdma/key_ranges.hpp"
+#include "rdma/piece_table.hpp"
 #include "rdma/verbs.hpp"
 #include "rdma/window_pool.hpp"
 
@@ -38,6 +39,7 @@ private:
         RegionRef region;  // Keeps the region registered while its rkeys are valid.
         std::shared_ptr<Window> window;
         std::vector<ibv_mw*> keys;
+        std::shared_ptr<const Pieces> pieces;  // Keeps the MRs behind the rkeys registered.
         // Region keys only. They are set when the window closes and when the initiator releases it.
         double release_deadline = INFINITY;
         uint64_t last_command = UINT64_MAX;
@@ -114,7 +116,7 @@ private:
     void handle_scope(Rail& rail, const Command& command);
     static void handle_release(Rail& rail, const Command& command);
     static bool fence_closed_windows(Rail& rail);
-    static ByteRuns choose_ranges(Rail& rail, const Window& window, size_t max_keys);
+    static ByteRuns choose_ranges(Rail& rail, const Binding& held, size_t max_keys);
     static Status bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges);
     Next quiesce(Rail& rail, Waiter& waiter);
     bool poll_flush(Rail& rail);

@@ -60,7 +60,7 @@ class World:
         watcher.read_port_states = self.kernel.read_port_states
         events.open_netlink = self.kernel.open_netlink
         objects.read_device_name = self.kernel.read_device_name
-        adapters.node_of_memory = lambda _: None
+        adapters.find_node_of_page = lambda _: None
         logging.getLogger("kvferry").handlers = log.handlers = [_ErrorRecorder(self._violations)]
         threading.excepthook = lambda raised: log.error("a thread failed", exc_info=raised.exc_value)
 

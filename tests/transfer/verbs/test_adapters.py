@@ -113,7 +113,7 @@ def test_usable_devices_are_kept_beside_unusable_ones(machine: Path, caplog: pyt
 def test_port_on_the_numa_node_of_the_pool_is_preferred(node: int, machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add(machine, "mlx5_3", "mlx5_4")
     write(machine, {f"sys/class/infiniband/mlx5_{3 + number}/device/numa_node": str(number) for number in range(2)})
-    monkeypatch.setattr(adapters, "node_of_memory", lambda address: node if address == MEMORY.ctypes.data else None)
+    monkeypatch.setattr(adapters, "find_node_of_page", lambda address: node if address == MEMORY.ctypes.data else None)
     made = Adapters(discover(machine))
     made.register(0, MEMORY, readable=False)
     with made.toward(ip_address("10.0.1.2")) as way:

@@ -25,6 +25,7 @@ process ``pid``. ``readable`` says whether the peer allows READ operations on th
 """
 
 _MAX_IOVECS = 512
+_BLOCK_BYTES = 512  # The unit of st_blocks on every file system.
 
 
 class Region:
@@ -82,7 +83,7 @@ def open_sources(memories: Sequence[PeerMemory]) -> list[Source]:
                 raise ValueError("a region's size and address must not be negative")
             match _Kind(kind):
                 case _Kind.MAPPED:
-                    sources.append(_Mapped(fd, size, readable))
+                    sources.append(_open_memfd(fd, size, readable))
                 case _Kind.FILE:
                     sources.append(_File(fd, size, readable))
                 case _Kind.PROCESS:
@@ -100,16 +101,23 @@ class _Kind(IntEnum):
     PROCESS = 2
 
 
+def _open_memfd(fd: int, size: int, readable: bool) -> Source:
+    status = os.fstat(fd)
+    if status.st_size < size:
+        raise ValueError(f"the peer's file is smaller than its region ({status.st_size} < {size} bytes)")
+    # Require a seal against shrinking, because reading a mapped file that the peer has truncated would raise SIGBUS.
+    if not is_shrink_sealed(fd):
+        raise ValueError("a mapped peer region must be a memfd sealed against shrinking")
+    # Do not map a sparse file: reading a hole through the mapping would allocate memory charged to this process.
+    if status.st_blocks * _BLOCK_BYTES < status.st_size:
+        return _File(fd, size, readable)
+    return _Mapped(fd, status.st_size, size, readable)
+
+
 class _Mapped:
-    def __init__(self, fd: int, size: int, readable: bool) -> None:
+    def __init__(self, fd: int, length: int, size: int, readable: bool) -> None:
         self.size = size
         self.readable = readable
-        length = os.fstat(fd).st_size
-        if length < size:
-            raise ValueError(f"the peer's file is smaller than its region ({length} < {size} bytes)")
-        # Require a seal against shrinking, because reading a mapped file that the peer has truncated would raise SIGBUS.
-        if not is_shrink_sealed(fd):
-            raise ValueError("a mapped peer region must be a memfd sealed against shrinking")
         # Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
         self._mapping = mmap.mmap(fd, length, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ) if length else None
         self._bytes: Bytes | None = np.frombuffer(self._mapping or b"", dtype=np.uint8)

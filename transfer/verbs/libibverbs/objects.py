@@ -133,7 +133,8 @@ class Context(_Resource):
     """An open device. Closing it destroys its resources, newest first, because each depends only on older ones."""
 
     def __init__(self, name: str) -> None:
-        self.lock = threading.RLock()
+        self.lock = threading.Condition(threading.RLock())
+        self._num_slow_calls = 0
         # The device's open resources, in the order of their creation.
         self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()
         library = load_library()
@@ -166,8 +167,21 @@ class Context(_Resource):
         text = Path(f"/sys/class/infiniband/{name}/ports/{port}/pkeys/{index}").read_text()
         return socket.htons(int(text, 16))
 
+    @contextlib.contextmanager
+    def keep_open(self) -> Iterator[None]:
+        """Delay :meth:`close` during a slow call, without holding the lock that every handshake on this device needs."""
+        with self.lock:
+            self._num_slow_calls += 1
+        try:
+            yield
+        finally:
+            with self.lock:
+                self._num_slow_calls -= 1
+                self.lock.notify_all()
+
     def close(self) -> None:
         with self.lock:
+            self.lock.wait_for(lambda: not self._num_slow_calls)
             for resource in reversed(tuple(self.resources)):
                 _Resource.close(resource)
 
@@ -181,11 +195,23 @@ class Region(_Resource):
     """A memory region that stands in for pyverbs' MR. ``register`` is called with the ``ibv_pd``, and returns an ``ibv_mr``."""
 
     def __init__(self, pd: PD, register: Callable[[int], int | None]) -> None:
-        super().__init__(pd.context, lambda: register(pd.pointer), load_library().ibv_dereg_mr)
-        region = abi.IbvMr.from_address(self.pointer)
-        self.lkey = region.lkey
-        self.rkey = region.rkey
-        self.length = region.length
+        self.context = pd.context
+        self._closing = threading.Lock()
+        with pd.context.keep_open():
+            pointer = register(pd.pointer)
+            super().__init__(pd.context, lambda: pointer, load_library().ibv_dereg_mr)
+            region = abi.IbvMr.from_address(self.pointer)
+            self.lkey = region.lkey
+            self.rkey = region.rkey
+            self.length = region.length
+
+    def close(self) -> None:
+        with self.context.keep_open(), self._closing:
+            if self._pointer and self.context._pointer:
+                _check("destroying a Region", self._destroy(self._pointer))
+                with self.context.lock:
+                    self._pointer = None
+                    self.context.resources.pop(self, None)
 
     def __del__(self) -> None:
         self.close()
