@@ -175,9 +175,14 @@ class Cluster:
             self._check_names()
 
     def _check_names(self) -> None:
-        superseded = [] if self.directory_error else self.registry.superseded  # In an outage, the last listing never expires.
-        for warning in self.registry.name_clashes.update(superseded, self.clock.now()):
+        clashes = self.registry.name_clashes
+        before = clashes.survivors
+        # In an outage, the last listing never expires, so it is no evidence that a node is alive.
+        superseded = before if self.directory_error else self.registry.superseded
+        for warning in clashes.update(superseded, self.clock.now()):
             log.warning("%s", warning)
+        if clashes.survivors != before:
+            self._listed_at = -math.inf  # The next poll updates the instances.
 
     def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
         """Update the registry from a directory listing."""
@@ -201,7 +206,8 @@ class Cluster:
     def _apply_instances(self, backend: Backend) -> None:
         registry = self.registry
         self._listed_at = self.clock.now()
-        instances = backend.discover(registry.nodes())
+        # The newest sidecar of a name comes last, and wins wherever only the name counts.
+        instances = backend.discover((*registry.name_clashes.survivors, *registry.nodes()))
         registry.set_instances(instances, self.clock.now())
         self._follow_loading()
         self.suspensions.apply(self.clock.now())

@@ -58,7 +58,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     node: str = cluster_option(
         "",
         "Unique name of this sidecar and its engine in the cluster. By default, the host name, followed by the last component of "
-        "--socket-dir if that is set.",
+        "--socket-dir if that is set, and by -2, -3 and so on if another container on this host has that name.",
         values.parse_name,
     )
     socket_dir: Path = cluster_option(

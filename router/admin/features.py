@@ -156,8 +156,8 @@ def list_feature_warnings(records: Iterable[Record]) -> list[str]:
 
 
 async def export_feature_metrics(records: Sequence[Record], metrics: NodeMetrics) -> None:
-    for number, record in enumerate(records, 1):
-        label = record.instance.label
+    by_label = {each.instance.label: each for each in records}  # Sidecars with one name must not repeat a series.
+    for number, (label, record) in enumerate(by_label.items(), 1):
         series = sorted({("feature_off", (label, each.feature, str(each.expected).lower())) for each in record.features_off})
         metrics.add(msgspec.json.encode(series), (1,) * len(series))
         if number % _RECORDS_PER_SLICE == 0:

@@ -139,6 +139,7 @@ class ProxyBackend(ABC, Generic[M]):
         if not self.monitors and not any(node.engine.kind == self.engine for node in nodes if node.engine):
             return []
         sidecars = {node.address.node: node for node in nodes}
+        incarnations = {node.address: node for node in nodes}  # Live sidecars can have one name.
         first_ranks = [
             node for node in nodes if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
         ]
@@ -154,8 +155,10 @@ class ProxyBackend(ABC, Generic[M]):
         now = self.clock.now()
         for name, monitor in list(self.monitors.items()):
             known = monitor.instance.node
-            sidecar = sidecars.get(known.address.node) if known else None
+            sidecar = (incarnations.get(known.address) or sidecars.get(known.address.node)) if known else None
             monitor.store = stores.get(monitor.instance.label)
+            if sidecar and sidecar is not sidecars[sidecar.address.node]:
+                monitor.store = None  # A store is known by its sidecar's name.
             if name in self._static:
                 self._follow_static_drain(name, sidecar)
             if sidecar and sidecar.draining:

@@ -24,7 +24,7 @@ from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.refusals import explain_with_refusal
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.index import Index
-from kvferry.types import PROBE_PREFIX, Role
+from kvferry.types import PROBE_PREFIX, NodeAddress, Role
 
 __all__ = ["ReferenceBackend"]
 
@@ -56,7 +56,7 @@ class ReferenceBackend:
         self.index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
         self._tokenizers = tokenizers
         self._max_failovers = max_failovers
-        self._instances: dict[str, Instance] = {}
+        self._instances: dict[NodeAddress, Instance] = {}
         self._models: dict[str, tuple[WorkerInfo, float]] = {}  # The worker with the smallest context, and an expiry time.
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
@@ -68,10 +68,8 @@ class ReferenceBackend:
         }
         for node in nodes:
             if (worker := node.worker) and not node.draining and worker.role is not Role.STORE:
-                cached = known.get(node.address.node)
-                self._instances[node.address.node] = (
-                    cached if cached and cached.node == node else Instance.from_announcement(node)
-                )
+                cached = known.get(node.address)
+                self._instances[node.address] = cached if cached and cached.node == node else Instance.from_announcement(node)
                 smallest, end = self._models.get(worker.model, (worker, now))
                 if end < math.inf or worker.context < smallest.context:
                     self._models[worker.model] = worker, math.inf

@@ -72,26 +72,29 @@ def test_sidecars_of_cloned_hosts_join_on_the_network_of_the_directory(site, hea
     assert f"would listen on {exposed.ip}," in row["why"]
 
 
-def test_containers_with_one_host_name_and_socket_path_hand_off_to_each_other(site, head, tmp_path):
-    host = add_node(site, head, "shared")
+@pytest.mark.parametrize("case", ["shared", "spelled", "bridged", "twin"])
+def test_containers_with_one_host_name_and_socket_path_hand_off_to_each_other(site, tmp_path, case):
+    """They may name the directory differently, have a network each, or even be given one --node."""
+    head = site.add_host("head")
+    head.start(*KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
     (model := tmp_path / "mock").mkdir()
     Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(model / "tokenizer.json"))
-    flags = ("--socket-dir=/run/s", f"--listen={host.ip}:0")
+    host = add_node(site, head, case)
     for role in ("prefill", "decode"):
+        if (case, role) == ("bridged", "decode"):
+            host = add_node(site, head, case)
+        directory = head.ip if (case, role) == ("spelled", "decode") else "head"
+        flags = ("--socket-dir=/run/s", f"--listen={host.ip}:0")
+        own_flags = [f"--directory={directory}:7000", "--pool-bytes=4MiB"] + ["--node=twin"] * (case == "twin")
         container = in_container(tmp_path / role)
-        host.start(*container, *KVFERRY, "daemon", *flags, "--directory=head:7000", "--pool-bytes=4MiB")
+        host.start(*container, *KVFERRY, "daemon", *flags, *own_flags)
         worker = (sys.executable, "-m", mock_engine.MODULE, "worker", f"--role={role}", f"--model={model}", "--context=512")
         host.start(*container, *worker, *flags)
     summary = site.wait_for(lambda: head.post("/v1/completions", model="mock", prompt=[1] * 99, max_tokens=4).get("kvferry"))
-    assert {summary[role].partition("@")[0] for role in ("prefill", "decode")} == {"shared-s", "shared-s-2"}
-
-
-def test_router_reports_live_sidecars_with_one_name(site, head):
-    for _ in range(2):
-        host = add_node(site, head, "twin")
-        flags = (f"--socket-dir={host.folder}/s", f"--listen={host.ip}:0", "--directory=head:7000", "--pool-bytes=1MiB")
-        host.start(*KVFERRY, "daemon", *flags)
-    site.wait_for(lambda: "several sidecars are named twin-s" in str(head.post("/admin/api/GetCluster")))
+    names = {summary[role].partition("@")[0] for role in ("prefill", "decode")}
+    assert names == ({"twin"} if case == "twin" else {f"{case}-s", f"{case}-s-2"})
+    status = head.run(*KVFERRY, "status", "--router=http://127.0.0.1:8080", check=False)
+    assert ("several sidecars are named" in status) == (case == "twin")
 
 
 def test_each_listener_on_a_name_that_resolves_to_loopback_says_so(site):
