@@ -89,7 +89,7 @@ def greet(
     deadline = time.monotonic() + seconds
     try:
         if (credentials := security.get_credentials()) is not None:
-            _authenticate(sock, credentials, target, where, seconds)
+            _authenticate(sock, credentials, hello.identity.address, target, where, seconds)
             seconds = deadline - time.monotonic()
         send_with_descriptors(sock, encode(replace(hello, target=name_target(target))), fds)
         response, peer_fds = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
@@ -166,11 +166,11 @@ def _dial_unix(address: str, seconds: float) -> socket.socket:
 
 
 def _authenticate(
-    sock: socket.socket, credentials: security.Credentials, target: NodeAddress, where: Where, seconds: float
+    sock: socket.socket, credentials: security.Credentials, ours: NodeAddress, target: NodeAddress, where: Where, seconds: float
 ) -> None:
     def check_name(name: str) -> None:
         node, _, incarnation = name.rpartition("@")
-        _verify_address(NodeAddress(NodeId(node), Incarnation(incarnation)), target, where)
+        _verify_address(ours, NodeAddress(NodeId(node), Incarnation(incarnation)), target, where)
 
     send_with_descriptors(sock, encode(StartTls(name_target(target))), [])
     try:
@@ -181,17 +181,18 @@ def _authenticate(
         raise PeerUnavailableError(error.what, why=error.why, hint=error.hint) from error
 
 
-def _verify_address(found: NodeAddress, target: NodeAddress, where: Where) -> None:
+def _verify_address(ours: NodeAddress, found: NodeAddress, target: NodeAddress, where: Where) -> None:
     if found != target:
         what = "the peer is not the sidecar that issued the ticket"
         hint = "Request a new ticket."
-        if found.node != target.node:
+        # In a container, the socket path of a peer with our own name can lead back to us.
+        if found.node != target.node or found.incarnation == ours.incarnation:
             raise OtherNodeError(what, where=where, why=f"{found} is listening at its address", hint=hint)
         raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {found}", hint=hint)
 
 
 def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
-    _verify_address(theirs.address, target, where)
+    _verify_address(ours.address, theirs.address, target, where)
     try:
         require_same_fingerprint(ours.fingerprint, theirs.fingerprint, str(target))
         require_compatible(ours.layout, theirs.layout, str(target))

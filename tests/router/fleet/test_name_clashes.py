@@ -3,6 +3,8 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
+
 from kvferry.router.fleet.name_clashes import NameClashes
 from kvferry.types import NodeAddress
 from tests.fakes.discovery import route
@@ -29,6 +31,7 @@ def test_sidecar_that_restarts_in_a_loop_is_no_clash():
         assert clashes.update([make_node(str(now // 5))], now) == []
 
 
+@pytest.mark.slow
 async def test_instances_whose_sidecars_have_one_name_both_serve(fleet, monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.name_clashes._MAX_OVERLAP_SECONDS", 0.0)
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)

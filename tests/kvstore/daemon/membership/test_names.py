@@ -34,6 +34,9 @@ def test_sidecars_of_different_fleets_keep_their_name(name):
 
 def test_names_differ_without_a_shared_user_namespace(name):
     """That is also all that release 0.7 shares."""
-    with mock.patch.object(names.os, "open", side_effect=PermissionError), reserve_name(name, "head:7000"):
-        with reserve_name(name, "head:7000") as other:
-            assert other == f"{name}-2"
+    with (
+        mock.patch.object(names, "_lock_in_kernel", return_value=True),
+        reserve_name(name, "head:7000"),
+        reserve_name(name, "head:7000") as other,
+    ):
+        assert other == f"{name}-2"
