@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvferry.common.host_addresses import find_source_address
+from kvferry.common.listeners import choose_wildcard
 from kvferry.config import DaemonConfig
 from kvferry.config.common import is_unset
 from kvferry.security import is_loopback
@@ -19,7 +20,11 @@ def complete_addresses(config: DaemonConfig) -> DaemonConfig:
         config = replace(config, listen=f"[{host}]:0" if ":" in host else f"{host}:0")
     if is_unset(config.data_listen) and not is_loopback(config.listen):
         advertised = config.data_advertise or (config.advertise and _with_free_port(config.advertise))
-        config = replace(config, data_listen=_with_free_port(config.listen), data_advertise=advertised)
+        listen = _with_free_port(config.listen)
+        # gRPC takes either wildcard for both families, so the data port must not be narrower.
+        if listen == "0.0.0.0:0" and choose_wildcard(advertised.rpartition(":")[0]) == "::":
+            listen = "[::]:0"
+        config = replace(config, data_listen=listen, data_advertise=advertised)
     return config
 
 

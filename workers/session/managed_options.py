@@ -110,6 +110,8 @@ def _choose_addresses(config: DaemonConfig, host: str, *, has_listen: bool) -> d
     The data plane listens on the same IP address as ``--listen``. If that is a wildcard, ``host`` is advertised to peers.
     """
     control = _get_host(config.listen) if has_listen and not config.listen.startswith("unix:") else host
+    if control in WILDCARDS and ":" in (_get_host(config.data_advertise) or _get_host(config.advertise) or host):
+        control = "::"  # gRPC takes either wildcard for both families, so the data port must not be narrower.
     addresses: dict[str, object] = {"listen": f"{_bracket(host)}:0", "data_listen": f"{_bracket(control)}:0"}
     if control in WILDCARDS:
         addresses["advertise"] = _bracket(host)
@@ -122,6 +124,8 @@ def _format_url(server: ApiServer, host: str, engine_host: str) -> str:
     is_ipv4_only = server.host in WILDCARDS and ":" not in server.host + engine_host
     if is_ipv4_only and ":" in host:
         server = server._replace(host=engine_host)
+    if server.host in WILDCARDS and server.host != "::" and ":" in host:
+        log.warning("the cluster reaches this host at %s, but the engine listens only on IPv4; give it --host ::", host)
     if server.host in WILDCARDS and not server.has_tls:
         return str(server.port)  # A bare port suffices, because the sidecar completes the URL with its advertised host.
     host = host if server.host in WILDCARDS else server.host

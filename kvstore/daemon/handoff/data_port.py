@@ -13,6 +13,7 @@ from kvferry import security
 from kvferry.common import open_files
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.listen_errors import explain_listen_failure
+from kvferry.common.listeners import open_listener
 from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError, Reason
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -38,10 +39,7 @@ class DataPort:
         """Start listening. Raises ConfigError if the address is invalid or in use."""
         try:
             host, port = parse_host_port(listen)
-            family, *_, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-            self._socket = socket.create_server(
-                place, family=family, backlog=_MAX_PENDING, dualstack_ipv6=family == socket.AF_INET6
-            )
+            self._socket = open_listener(host, port, _MAX_PENDING, prefers_ipv4=False)
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or str(error)
             raise explain_listen_failure(listen, "--data-listen", why) from error

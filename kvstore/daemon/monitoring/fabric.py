@@ -148,7 +148,7 @@ class FabricMonitor:
             usage = peers[connection.peer]
             usage.deltas.update(connection.deltas)
             usage.rtt_seconds = max(usage.rtt_seconds, connection.rtt_seconds)
-            if netdev := self._addresses.get(connection.local_address):
+            if netdev := self._addresses.get(connection.local_address.removeprefix("::ffff:")):
                 usage.netdevs.add(netdev)
         ports = {name: Usage(counters.read_deltas(), netdevs) for name, (counters, netdevs) in self._ports.copy().items()}
         changes = self._read_carriers(name for usage in (*ports.values(), *peers.values()) for name in usage.netdevs)

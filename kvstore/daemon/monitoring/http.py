@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from kvferry.common.host_addresses import warn_if_local_name
+from kvferry.common.listeners import open_listener
 from kvferry.errors import ConfigError
 
 __all__ = ["Response", "Routes", "json_response", "serve_http"]
@@ -62,9 +63,8 @@ async def serve_http(address: str, routes: Routes) -> AsyncIterator[int]:
 def _listen(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     warn_if_local_name(host, "--metrics-listen")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host.strip("[]"), int(port)), family=family, dualstack_ipv6=host == "[::]")
+        return open_listener(host.strip("[]"), int(port))
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot listen on {address}", why=str(error), hint="Choose another --metrics-listen.") from error
 
