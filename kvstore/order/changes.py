@@ -26,6 +26,7 @@ FROM_EARLIER_RUN = 1
 """The origin of a put or delete that this sidecar logged before it restarted. Higher numbers identify local pools."""
 
 _MIN_ARRAY_KEYS = 32  # Fewer keys are looked up faster one by one.
+_MAX_SCANNED = 1 << 16  # Reading the origins of this many entries takes less than a millisecond.
 _ORIGIN = 3
 _PREVIOUS = 4
 _KEY = Struct("=qq")
@@ -63,6 +64,8 @@ class ChangeLog:
         end: The position of the next change.
         own_end: The position after this sidecar's newest change.
         own_start: The position after this sidecar's newest overwritten change.
+        own_latest: The timestamp of this sidecar's newest change.
+        loaded_end: The position after the changes that were loaded from files.
         horizon: The timestamp of the newest overwritten change. The log may be incomplete up to this time.
         own_horizon: Like ``horizon``, but only for changes that this sidecar made.
         fleet_horizon: The highest ``own_horizon`` of any sidecar.
@@ -74,6 +77,8 @@ class ChangeLog:
         self.end = 1
         self.own_end = 1
         self.own_start = 1
+        self.own_latest = 0
+        self.loaded_end = 1
         self.horizon = 0
         self.own_horizon = 0
         self.fleet_horizon = 0
@@ -142,14 +147,19 @@ class ChangeLog:
         self.end += 1
         if origin != FROM_PEER:
             self.own_end = self.end
+            self.own_latest = max(self.own_latest, stamp)
 
     def merge(self, rows: Rows, origin: int) -> None:
         """Add each put or delete in ``rows`` that is newer than the log's entry for the same key."""
         for first in range(0, len(rows), self.capacity):
-            batch = _keep_latest(rows[first : first + self.capacity])
-            news = batch[batch[:, STAMP] > self._find_all(batch)]
+            news = self.select_news(rows[first : first + self.capacity])
             if len(news):
-                self._append_all(news, origin)
+                self._append_all(_keep_latest(news), origin)
+
+    def select_news(self, rows: Rows) -> Rows:
+        """Return the puts or deletes in ``rows`` that are newer than the log's entry for the same key."""
+        news: Rows = rows[rows[:, STAMP] > self._find_all(rows)]
+        return news
 
     def read(self, start: int, end: int) -> tuple[Rows, Rows]:
         """Return the log's put or delete records at positions [start, end), skipping those that it has already discarded.
@@ -159,6 +169,16 @@ class ChangeLog:
         """
         entries = self._entries[np.arange(max(start, self.start), end) % self.capacity]
         return entries[:, :ROW_WORDS], entries[:, _ORIGIN]
+
+    def read_own(self, start: int, max_rows: int) -> tuple[Rows, int]:
+        """Return the next of this sidecar's own changes from the position ``start`` on, and the position from which to go on."""
+        start = max(start, self.start)
+        end = min(start + _MAX_SCANNED, self.end)
+        positions = np.arange(start, end)
+        positions = positions[self._entries[positions % self.capacity, _ORIGIN] != FROM_PEER]
+        if len(positions) > max_rows:
+            end = int(positions[max_rows])
+        return self._entries[positions[:max_rows] % self.capacity, :ROW_WORDS], end
 
     def _forget_own(self, position: int, stamp: int) -> None:
         self.own_start = position + 1
@@ -200,6 +220,7 @@ class ChangeLog:
         self.end += len(rows)
         if origin != FROM_PEER:
             self.own_end = self.end
+            self.own_latest = max(self.own_latest, int(rows[:, STAMP].max()))
 
 
 def parse_rows(data: bytes) -> Rows:

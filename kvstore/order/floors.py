@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import takewhile
 from struct import Struct
+
+import xxhash
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.value_heads import get_marker
@@ -92,10 +95,13 @@ class Floors:
 
     Attributes:
         version: Increases whenever an erase is added or updated.
+        digest: A hash of all floors, which is the same on sidecars that have the same ones.
     """
 
     def __init__(self) -> None:
         self.version = 0
+        self.digest = 0
+        self._versions: dict[Scope, int] = {}  # The version at each scope's latest update, in the order of those.
         self._floors: dict[Scope, Floor] = {}
         self._cutoffs: dict[Scope, int] = {}
         self._by_marker: dict[bytes, Floor] = {}
@@ -132,8 +138,23 @@ class Floors:
             self._by_marker[scope.marker] = merged
         else:
             self._by_owner[scope.weights, scope.tenant] = merged
+        self.digest ^= _hash(merged) ^ (_hash(known) if known else 0)
         self.version += 1
+        self._versions.pop(scope, None)
+        self._versions[scope] = self.version
         return True
+
+    def list_since(self, version: int, max_floors: int, max_kept_bytes: int) -> tuple[tuple[Floor, ...], int]:
+        """Return the first floors that have changed after ``version``, and the version from which to continue."""
+        changed = takewhile(lambda entry: entry[1] > version, reversed(self._versions.items()))
+        floors: list[Floor] = []
+        nbytes = 0
+        for scope, changed_at in reversed(list(changed)):
+            if len(floors) == max_floors or nbytes > max_kept_bytes:
+                return tuple(floors), changed_at - 1
+            floors.append(self._floors[scope])
+            nbytes += len(floors[-1].kept)
+        return tuple(floors), self.version
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
         """Return the erase requests that cover a block of ``tenant`` and of the model with the digest ``weights``.
@@ -169,3 +190,9 @@ class Floors:
             is_kept = root in floor.kept_heads
             cutoff = max(cutoff, floor.get_stamp(root) if root and is_kept else self._cutoffs[floor.scope])
         return cutoff
+
+
+def _hash(floor: Floor) -> int:
+    scope = floor.scope
+    fields = f"{scope.tenant} {scope.weights} {scope.marker.hex()} {floor.stamp} "
+    return xxhash.xxh3_64_intdigest(fields.encode() + floor.kept)

@@ -16,7 +16,7 @@ from kvferry.kvstore.value_heads import Version
 _LEASE = 3 * SECOND
 _RENEWAL_MARGIN = 2 * SECOND
 _MAX_IDLE = 10 * SECOND
-_MAX_FOLLOWED_LOGS = 4096
+MAX_FOLLOWED_LOGS = 4096
 
 
 def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
@@ -78,8 +78,10 @@ class FollowedLogs:
     def advance(self, log_id: int, stamps: Sequence[int]) -> None:
         if not any(stamps):
             return
-        if log_id not in self.stamps and len(self.stamps) >= _MAX_FOLLOWED_LOGS:
-            del self.stamps[min(self.stamps, key=lambda each: max(self.stamps[each]))]
+        if log_id not in self.stamps and len(self.stamps) >= MAX_FOLLOWED_LOGS:
+            by_age = sorted(self.stamps, key=lambda each: max(self.stamps[each]))
+            for oldest in by_age[: len(by_age) // 4]:
+                del self.stamps[oldest]
         self.stamps[log_id] = tuple(map(max, zip_longest(self.get(log_id), stamps[:2], fillvalue=0)))
 
 

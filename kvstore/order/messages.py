@@ -26,6 +26,15 @@ class OrderUpdate:
     own_horizons: tuple[int, ...] = ()
     floor_ages: tuple[int, ...] = ()
     log_id: int = 0
+    relays: bool = False
+    is_neighbor: bool = False
+    wants_only_floors: bool = False
+    wants_all: bool = False
+    late: bytes = b""
+    gaps: tuple[int, ...] = ()
+    is_complete: bool = False
+    watermarks: bytes = b""
+    is_current: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +42,12 @@ class OrderReceipt:
     incarnation: str
     clock: int
     has_more: bool = False
+    relays: bool = False
+    is_neighbor: bool = False
+    is_current: bool = False
+    cannot_call: bool = False
+    followed: tuple[int, ...] = ()
+    floors_digest: int = 0
 
 
 @dataclass(frozen=True, slots=True)

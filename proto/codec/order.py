@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 
+import numpy as np
+
 from kvferry.kvstore.order.changes import ROW_BYTES, STAMP, parse_rows
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
 from kvferry.kvstore.order.messages import MAX_KEPT, Erase, OrderReceipt, OrderUpdate, RemoveValues
 from kvferry.kvstore.order.stamps import MAX_STAMP
+from kvferry.kvstore.order.watermarks import WATERMARK
 from kvferry.kvstore.value_heads import MARKER_BYTES
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec.derive import derive, register
@@ -24,6 +27,13 @@ def _read_changes(data: bytes) -> bytes:
     if len(data) % ROW_BYTES:
         raise ValueError(f"each change must have {ROW_BYTES} bytes")
     read_stamp(int(parse_rows(data)[:, STAMP].max(initial=0)))
+    return data
+
+
+def _read_watermarks(data: bytes) -> bytes:
+    if len(data) % WATERMARK.size:
+        raise ValueError(f"each watermark must have {WATERMARK.size} bytes")
+    read_stamp(int(np.frombuffer(data, np.uint64).max(initial=0)))
     return data
 
 
@@ -49,10 +59,13 @@ ORDER_UPDATE = derive(
     daemon_pb2.SyncOrderRequest,
     OrderUpdate,
     (lambda m: m.control, "the sender's control address is required"),
-    (lambda m: all(stamp <= MAX_STAMP for stamp in (*m.horizons, *m.own_horizons)), "a stamp lies too far in the future"),
+    (lambda m: max((0, *m.horizons, *m.own_horizons, *m.gaps)) <= MAX_STAMP, "a stamp lies too far in the future"),
     clock=read_stamp,
     puts=_read_changes,
     deletes=_read_changes,
+    late=_read_changes,
+    watermarks=_read_watermarks,
+    log_id=read_stamp,
 )
 ORDER_RECEIPT = derive(daemon_pb2.SyncOrderResponse, OrderReceipt, clock=read_stamp)
 ERASE = derive(

@@ -3,27 +3,27 @@
 A *change* records the put or delete of one key, and a *floor* records a bulk erase. Both have timestamps, so sidecars also
 exchange clock readings.
 
-A sidecar sends its own changes to every peer. It also relays all records that it knows to the next few peers in address order, so
-that a record still spreads after its author has gone. The cluster directory only helps to find peers.
+A sidecar passes every record that it knows to a few neighbors, in batches, so its cost per put does not depend on the size of the
+fleet. Sidecars of 0.5 to 0.7 also get each change directly from its author. The cluster directory only helps to find peers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
-from dataclasses import dataclass, field
-from itertools import chain, repeat
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import replace
 
 from kvferry.common.supervisor import essential, restarting
 from kvferry.common.waiting import wait_for_event
-from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.announcer import ANNOUNCE_SECONDS, TTL_SECONDS
+from kvferry.kvstore.daemon.order.peers import HEARTBEAT_SECONDS, Peer, Peers
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.daemon.order.updates import Sent, Share, apply_update, read_page
 from kvferry.kvstore.directory import Directory
-from kvferry.kvstore.order.changes import FROM_PEER, parse_rows
-from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import OrderReceipt, OrderUpdate
 from kvferry.kvstore.order.stamps import SECOND
 from kvferry.node import NodeInfo
@@ -33,70 +33,31 @@ from kvferry.types import NodeAddress
 
 _BATCH_SECONDS = 0.25
 _CALL_SECONDS = 1.0
-_RETRY_SECONDS = 1.0
 _LIST_SECONDS = 2.0
-_CATCH_UP_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
 # A sidecar that was paused (as by SIGSTOP) for longer than this must ask its peers for the deletions that it missed. Its entry in
 # the node directory may have expired, and a fleet-wide deletion (remove_all) waits only for listed sidecars.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
-# The average rates at which a sidecar may fetch directory entries and call peers. In a large fleet, it keeps to them by polling
-# the directory less often, and by pausing longer between rounds of calls.
+# The average rate at which a sidecar may fetch directory entries. In a large fleet, it polls the directory less often.
 _NODES_PER_SECOND = 25
-_CALLS_PER_SECOND = 100
-_MAX_BATCH_SECONDS = 2.0
-_NUM_RELAYS = 3
+_SLICE_NODES = 256
+# Calls to many peers start at this rate, a few at a time. All at once, they would stall the event loop and time out.
+_CALLS_PER_SECOND = 400
+_CALLS_AT_ONCE = 4
+# The calls that one round makes to others than working neighbors, such as retries and those to sidecars of 0.5 to 0.7.
+_MAX_OTHER_CALLS = 64
+# A starting sidecar asks this many peers on each side in each ring for their floors.
+_NUM_ASKED_EACH_WAY = 3
+# It has caught up on changes once this many neighbors that are up to date have sent theirs. Otherwise it asks every peer.
+_NUM_WITNESSES = 2
 _NUM_START_RETRIES = 2
-_PAGE_ROWS = 8192
-_PAGE_FLOOR_BYTES = 1 << 20
-_FLOOR_BYTES = 64
-
-
-@dataclass(eq=False)
-class _Sent:
-    """Tracks which puts and deletions this sidecar has reported to one peer since that peer last started.
-
-    Attributes:
-        ends: How far the log of puts and the log of deletes have been sent.
-        floors: The bulk deletions that have been sent, keyed by what they cover, such as a tenant or a model.
-    """
-
-    ends: list[int] = field(default_factory=lambda: [1, 1])
-    floors: dict[Scope, Floor] = field(default_factory=dict)
-    floors_version: int = 0
-
-
-@dataclass(eq=False)
-class Peer:
-    """Another sidecar that must learn of this sidecar's puts, deletes and erases, and which of them it has received.
-
-    Attributes:
-        seen_at: When it last responded or appeared in the cluster directory, on the event loop's clock.
-        pools: Its KV pools, as the cluster directory last listed them.
-        error: Why the last RPC to it failed, if it did.
-    """
-
-    control: str
-    name: str
-    seen_at: float
-    incarnation: str = ""
-    pools: list[NodeInfo] = field(default_factory=list)
-    error: KvferryError | None = None
-    retry_at: float = 0.0
-    is_met: bool = False
-    is_relay: bool = False
-    is_busy: bool = False
-    sent: _Sent = field(default_factory=_Sent)
-
-    @property
-    def is_released(self) -> bool:
-        """Whether the peer runs an earlier release, which lacks the SyncOrder RPC."""
-        return isinstance(self.error, ProtocolError)
+# Several times as many messages as full logs need. This ends an exchange that new changes would keep from ever finishing.
+_MAX_PAGES = 1024
 
 
 class Exchange:
-    """Exchanges records of clients' puts, deletes and erases with all other sidecars, so that stale data cannot return.
+    """Exchanges records of clients' puts, deletes and erases with the other sidecars, so that stale data cannot return.
 
     ``order`` holds this sidecar's records, and ``address`` identifies this sidecar. Set ``control`` to its gRPC address before
     :meth:`run`. Use this class only on the event loop's thread.
@@ -104,7 +65,7 @@ class Exchange:
 
     def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
         self.control = ""
-        self.peers: dict[str, Peer] = {}
+        self.peers = Peers(storage.peers)
         self._order = order
         self._storage = storage
         self._directory = directory
@@ -117,7 +78,9 @@ class Exchange:
         self._uses_values = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._num_nodes = 0
+        self._listed_at = self._now()
         self._ticked_at = self._now()
+        self._current_at = -math.inf
 
     @property
     def was_frozen(self) -> bool:
@@ -127,6 +90,16 @@ class Exchange:
         waits only for listed sidecars, so it may have finished without reaching this one.
         """
         return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether this sidecar has records to pass on, or values that a peer's records could concern. If not, it calls no one."""
+        return not self._order.is_empty or self._uses_values.is_set()
+
+    @property
+    def _is_current(self) -> bool:
+        """Whether this sidecar has just asked all peers for their changes, or has heard from a neighbor that is up to date."""
+        return self._now() - self._current_at < _MAX_FREEZE_SECONDS and not self.was_frozen
 
     @essential("the exchange of deletes and erases")
     async def run(self) -> None:
@@ -144,71 +117,80 @@ class Exchange:
             group.create_task(self._keep_listing(self._order.watch()))
             while True:
                 self._changed.clear()
-                self._choose_relays()
-                behind = [peer for peer in self.peers.values() if self._has_news(peer) and not peer.is_released]
-                for peer in behind:
-                    if not peer.is_busy and peer.retry_at <= self._now():
-                        peer.is_busy = True
-                        group.create_task(self._send_in_background(peer))
-                await asyncio.sleep(min(max(_BATCH_SECONDS, len(behind) / _CALLS_PER_SECOND), _MAX_BATCH_SECONDS))
-                await wait_for_event(self._changed, _RETRY_SECONDS if behind else None)
+                next_round_at = self._now() + _BATCH_SECONDS
+                for index, peer in enumerate(self._list_due()):
+                    await _pace(index)
+                    peer.num_senders += 1
+                    group.create_task(self._send_in_background(peer))
+                await asyncio.sleep(max(0.0, next_round_at - self._now()))
+                await wait_for_event(self._changed, _BATCH_SECONDS if self._is_active else None)
 
     async def wait_until_current(self, *, for_values: bool) -> None:
         """Wait until a newly started sidecar has learned of the cluster's bulk deletions, such as that of a tenant's data.
 
         If ``for_values`` is true, also wait until it has learned of clients' puts and deletes of individual keys.
         """
-        if for_values:
+        if for_values and not self._uses_values.is_set():
             self._uses_values.set()
+            self._order.notify()
         await (self._has_changes if for_values else self._has_floors).wait()
 
     async def refresh_peers(self) -> str:
         """Update the list of peer sidecars from the cluster directory. Return an error message, or "" on success."""
+        self._listed_at = self._now()
         try:
             async with asyncio.timeout(_CALL_SECONDS):
                 nodes = await self._directory.nodes()
         except (TimeoutError, KvferryError) as error:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
-        for peer in self.peers.values():
+        pools: dict[Peer, list[NodeInfo]] = {}
+        for index, info in enumerate(nodes, 1):
+            if (listed := self._find_peer(info)) is not None:
+                pools.setdefault(listed, []).append(info)
+            if not index % _SLICE_NODES:
+                await asyncio.sleep(0)
+        now = self._now()
+        for peer in list(self.peers.values()):
             # A peer is forgotten once it has been absent from the directory for _FORGET_SECONDS. If the previous poll listed it,
             # count that time from now, because it may have left only just before this poll.
             if peer.pools:
-                peer.seen_at = self._now()
-            peer.pools = []
-        for info in nodes:
-            if (listed := self._find_peer(info)) is not None:
-                listed.pools.append(info)
-        for peer in list(self.peers.values()):
+                peer.seen_at = now
+            peer.pools = pools.get(peer, [])
             if peer.is_released and all(info.address.incarnation != peer.incarnation for info in peer.pools):
                 peer.error = None
-            if self._now() - peer.seen_at > _FORGET_SECONDS:
-                del self.peers[peer.control]
-                self._storage.peers.pop(peer.control, None)
+            if now - peer.seen_at > _FORGET_SECONDS:
+                self.peers.forget(peer)
         return ""
 
-    async def send_to(self, peers: Iterable[Peer], *, wants_news: bool = False) -> None:
-        """Send other sidecars the log entries of puts, deletes and erases that they lack, so that they can drop stale data.
+    async def send_to(self, peers: Iterable[Peer], *, share: Share = Share.FLOORS, wants_news: Share | None = None) -> None:
+        """Send other sidecars this sidecar's clock, and the records of ``share`` that they lack.
 
-        If ``wants_news`` is true, also fetch the entries that this sidecar lacks. A failure is stored in that peer's ``error``
-        attribute.
+        Also fetch the records of ``wants_news`` that this sidecar lacks. A failure is stored in that peer's ``error`` attribute.
         """
-        await asyncio.gather(*(self._send(peer, wants_news=wants_news) for peer in peers if not peer.is_released))
+        async with asyncio.TaskGroup() as group:
+            for index, peer in enumerate([peer for peer in peers if not peer.is_released]):
+                await _pace(index)
+                group.create_task(self._send(peer, share, wants_news))
 
     async def flush(self) -> None:
         """Send the reachable peers the puts, deletes and erases that they still lack, before this sidecar stops."""
-        await self.send_to([peer for peer in self.peers.values() if self._has_news(peer) and not peer.error])
+        self._choose_neighbors()
+        behind = [peer for peer in self.peers.values() if self._has_news(peer) and not peer.error]
+        # Its own changes go first, because time may run out, and no other sidecar has them.
+        await self.send_to(behind, share=Share.OWN)
+        await self.send_to([peer for peer in behind if self._has_news(peer) and not peer.error], share=Share.ALL)
 
     async def prepare_source(self, info: NodeInfo) -> bool:
-        """Send a peer any operator's erase requests that it has missed, so that a read from it cannot bring back erased blocks.
+        """Tell a peer of the erases and of the forgotten changes that it may have missed, before blocks are read from it.
 
-        Return whether the peer now knows all of them.
+        Return whether the peer now knows all of them, and so lends nothing that they have made stale.
         """
         if self._order.is_empty or (peer := self._find_peer(info)) is None:
             return True
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
-        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version or self._has_dropped_unsent(peer):
-            await self.send_to([peer], wants_news=is_new)
+        if is_new or peer.error or self._lacks_floors(peer) or self._may_have_missed(peer):
+            await self.send_to([peer], wants_news=Share.FLOORS if is_new else None)
         return peer.error is None
 
     async def serve(self, update: OrderUpdate, call: rpc.Call | None) -> OrderReceipt:
@@ -220,39 +202,45 @@ class Exchange:
         lead = order.clock.stamp() - update.clock
         if not self._loaded.is_set() and not await wait_for_event(self._loaded, _CALL_SECONDS / 2):
             raise OverloadedError(f"{self._address.node} is starting", hint="Retry.")
-        source = f"{update.sender.node} ({call.peer})" if call else update.sender.node
-        for floor, age in zip(update.floors, chain(update.floor_ages, repeat(0)), strict=False):
-            order.learn(floor, lead if lead > SECOND else 0, age, source=source)
-        order.note_horizons(update.log_id, update.horizons, update.own_horizons)
-        order.receive(update.log_id, parse_rows(update.puts), parse_rows(update.deletes))
         peer = self._ensure_peer(update.control, update.sender.node)
-        self._identify(peer, update.sender.incarnation)
+        source = f"{update.sender.node} ({call.peer})" if call else update.sender.node
+        await apply_update(order, update, peer.gaps, lead if lead > SECOND else 0, source)
+        self._identify(peer, update.sender.incarnation, update)
         has_more = False
         if update.wants_news:
-            self._choose_relays()
-            has_more = await self._send_briefly(peer)
+            has_more = await self._send_briefly(peer, self._choose_reply(peer, update))
         # Advance the local clock to the peer's only after sending, so that the message shows the peer how far this clock lagged.
         # The peer needs that to correct the timestamps of this sidecar's erase commands. An erase deletes only data older than
         # its timestamp, so an uncorrected one would miss some of the peer's data.
-        order.clock.observe(update.clock)
+        if not has_more or not self._lacks_floors(peer):
+            order.clock.observe(update.clock)
         # The peer has forwarded requests to erase cached data. Save them to disk before responding: if this sidecar crashed and
         # lost them, the peer might no longer be running to send them again.
         if update.floors:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CALL_SECONDS / 4):
                     await self._storage.save()
-        return OrderReceipt(self._address.incarnation, order.clock.stamp(), has_more)
+        return OrderReceipt(
+            self._address.incarnation,
+            order.clock.stamp(),
+            has_more,
+            relays=True,
+            is_neighbor=peer.is_chosen,
+            is_current=self._is_current and not self._lacks_floors(peer) and not peer.sent.lacks_changes(order, Share.ALL),
+            cannot_call=peer.error is not None,
+            followed=order.followed.get(update.log_id),
+            floors_digest=order.floors.digest,
+        )
 
     async def _catch_up(self) -> None:
         await self.refresh_peers()
-        preceding = self._list_ring()[-2 * _NUM_RELAYS :]
-        await self._request_news(preceding)
+        nearest = self.peers.list_nearest(self.control, _NUM_ASKED_EACH_WAY)
+        await self._request_news(nearest, Share.FLOORS)
         self._has_floors.set()
         finished_at = self._now()
         await self._uses_values.wait()
-        just_failed = [peer for peer in preceding if peer.error and self._now() - finished_at < _RETRY_SECONDS]
-        await self.refresh_peers()
-        await self.send_to([peer for peer in self.peers.values() if peer not in just_failed], wants_news=True)
+        just_failed = [peer for peer in nearest if peer.error and self._now() - finished_at < _CALL_SECONDS]
+        await self._request_changes(just_failed)
         self._has_changes.set()
         await self._catch_up_after_freezes()
 
@@ -262,28 +250,42 @@ class Exchange:
             self._ticked_at = self._now()
             await asyncio.sleep(_TICK_SECONDS)
             if self.was_frozen:
-                await self.refresh_peers()
-                await self._request_news(list(self.peers.values()))
+                await self._request_changes(())
 
-    async def _request_news(self, peers: list[Peer]) -> None:
-        await self.send_to(peers, wants_news=True)
+    async def _request_changes(self, skipped: Collection[Peer]) -> None:
+        """Fetch the records that this sidecar has missed while it was away, from any peers but ``skipped``."""
+        await self.refresh_peers()
+        started = self._now()
+        nearest = [peer for peer in self.peers.list_nearest(self.control, 1) if peer not in skipped]
+        await self._request_news(nearest, Share.ALL)
+        if sum(peer.current_at >= started and not peer.error for peer in nearest) >= _NUM_WITNESSES:
+            return
+        others = [peer for peer in self.peers.values() if peer not in nearest and peer not in skipped]
+        await self._request_news(others, Share.OWN)
+        if not all(peer.error for peer in self.peers.values()) or not self.peers:
+            self._current_at = self._now()
+
+    async def _request_news(self, peers: list[Peer], share: Share) -> None:
+        await self.send_to(peers, wants_news=share)
         for _ in range(_NUM_START_RETRIES):
             # If no peer has responded, retry those that timed out or were overloaded. One of them may be the only one that knows
             # of a bulk deletion that this sidecar has missed.
             if all(peer.error for peer in peers):
                 slow = [peer for peer in peers if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
-                await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
+                await self.send_to([peer for peer in slow if peer.pools], wants_news=share)
 
     @restarting("the listing of peers")
     async def _keep_listing(self, changed: asyncio.Event) -> None:
         # Do not poll the directory while there is nothing to send. Peers that have changes will find this sidecar themselves.
-        while self._order.is_empty:
+        while not self._is_active:
             changed.clear()
             await changed.wait()
+            if self._now() - self._listed_at > _FORGET_SECONDS:  # A new peer has called, so others may have left.
+                await self.refresh_peers()
         while True:
-            await asyncio.sleep(max(_LIST_SECONDS, self._num_nodes / _NODES_PER_SECOND))
+            seconds = self._listed_at + max(_LIST_SECONDS, self._num_nodes / _NODES_PER_SECOND) - self._now()
+            await asyncio.sleep(max(0.0, seconds))
             await self.refresh_peers()
-            await self._channels.close_idle(())
 
     def _find_peer(self, info: NodeInfo) -> Peer | None:
         """Return the peer sidecar that owns a pool in the directory, or None if the pool is local."""
@@ -292,159 +294,166 @@ class Exchange:
             return None
         peer = self._ensure_peer(control, info.sidecar or info.address.node)
         # The directory lists another incarnation (the random ID of a sidecar process) than the peer last reported. Either the
-        # peer has restarted or the entry is stale, so contact the peer again to find out.
-        if info.address.incarnation != peer.incarnation and peer.is_met:
+        # peer has restarted, perhaps with another release, or the entry is stale. Contact the peer again to find out.
+        if info.address.incarnation != peer.incarnation:
             peer.is_met = False
-            self._changed.set()
+            peer.relays = None
         return peer
 
     def _ensure_peer(self, control: str, name: str) -> Peer:
         if control not in self.peers:
-            self.peers[control] = Peer(control, name, self._now())
             self._order.notify()
-        peer = self.peers[control]
-        peer.name = name
-        peer.seen_at = self._now()
-        self._storage.peers[control] = name
-        return peer
+        return self.peers.ensure(control, name, self._now())
 
-    def _identify(self, peer: Peer, incarnation: str) -> None:
-        """Record a peer sidecar's ``incarnation``, an ID that changes when it restarts.
+    def _identify(self, peer: Peer, incarnation: str, message: OrderUpdate | OrderReceipt) -> None:
+        """Record what a peer sidecar says about itself in a message. Its ``incarnation`` changes when it restarts.
 
         After a restart, all records of puts, deletes and bulk deletions are sent to that peer again.
         """
         peer.retry_at = 0.0
+        peer.relays = message.relays
+        peer.has_chosen = message.is_neighbor
+        if message.is_current:
+            peer.current_at = self._current_at = self._now()
         if incarnation != peer.incarnation:
             if peer.incarnation:
-                peer.sent = _Sent()
+                peer.sent = Sent()
             peer.incarnation = incarnation
+            peer.followed = (0, 0)
             peer.is_met = False
+            peer.cannot_call = False
             peer.error = None
             self._order.notify()
 
-    def _list_ring(self) -> list[Peer]:
-        return sorted(self.peers.values(), key=lambda peer: (peer.control < self.control, peer.control))
+    def _choose_neighbors(self) -> None:
+        self.peers.choose_neighbors(self.control, self._now())
 
-    def _choose_relays(self) -> None:
-        num_working = 0
-        for peer in self._list_ring():
-            is_relay = num_working < _NUM_RELAYS
-            if is_relay and not peer.is_relay:
-                peer.sent = _Sent(floors=peer.sent.floors, floors_version=peer.sent.floors_version)
-            peer.is_relay = is_relay
-            num_working += peer.error is None and bool(peer.pools)
+    def _choose_reply(self, peer: Peer, update: OrderUpdate) -> Share:
+        """Return which records to send to a peer that has asked for news."""
+        if update.wants_only_floors:
+            return Share.FLOORS
+        self._choose_neighbors()
+        return Share.ALL if update.wants_all or peer.share is Share.ALL else Share.OWN
+
+    def _list_due(self) -> list[Peer]:
+        """Return the peers to call in this round: the working neighbors, and then those that have waited longest."""
+        if not self._is_active:
+            return []
+        self._choose_neighbors()
+        now = self._now()
+        neighbors = []
+        others = []
+        for peer in self.peers.values():
+            if peer.relays and not (peer.is_chosen or peer.has_chosen or peer.error):
+                continue
+            if peer.num_senders or peer.retry_at > now or peer.is_released:
+                continue
+            if self._has_news(peer) or self._needs_check(peer, now):
+                (neighbors if peer.share is Share.ALL and not peer.error else others).append(peer)
+        others.sort(key=lambda peer: max(peer.responded_at, peer.retry_at))
+        return neighbors + others[:_MAX_OTHER_CALLS]
+
+    def _needs_check(self, peer: Peer, now: float) -> bool:
+        """Return whether to call a peer only to learn whether it can be reached."""
+        if peer.error:
+            return peer.is_chosen or bool(peer.pools)
+        return peer.is_chosen and peer.relays is not False and now - peer.responded_at >= HEARTBEAT_SECONDS
 
     def _has_news(self, peer: Peer) -> bool:
-        sent = peer.sent if peer.is_met else _Sent()
-        if (peer.is_relay or peer.error) and sent.floors_version != self._order.floors.version:
+        sent = peer.sent if peer.is_met else Sent()
+        if (peer.share is Share.ALL or peer.error) and sent.floors_version != self._order.floors.version:
             return True
-        ends = (changes.end if peer.is_relay else changes.own_end for changes in self._order.logs)
-        return any(end > position for end, position in zip(ends, sent.ends, strict=True))
+        return sent.lacks_changes(self._order, peer.share)
+
+    def _lacks_floors(self, peer: Peer) -> bool:
+        return peer.sent.floors_version != self._order.floors.version
+
+    def _may_have_missed(self, peer: Peer) -> bool:
+        """Return whether this sidecar's logs have overwritten a change of its own that ``peer`` may not have received."""
+        if peer.relays:
+            return any(log.own_horizon > stamp for log, stamp in zip(self._order.logs, peer.followed, strict=False))
+        return any(log.own_start > end for log, end in zip(self._order.logs, peer.sent.own_ends, strict=True))
 
     async def _send_in_background(self, peer: Peer) -> None:
-        await self._send(peer)
-        peer.is_busy = False
+        await self._send(peer, None)
+        peer.num_senders -= 1
         if not peer.error and self._has_news(peer):
             self._changed.set()
 
-    async def _send_briefly(self, peer: Peer) -> bool:
+    async def _send_briefly(self, peer: Peer, share: Share) -> bool:
         """Bring a peer up to date, at its request, on which stored data has been written, deleted or erased.
 
         Sending stops before the peer's RPC would time out. Return True if updates remain, so that the peer asks again.
         """
-        if not self._has_news(peer) and peer.sent.floors_version == self._order.floors.version:
+        sent = peer.sent if peer.is_met else Sent()
+        if not self._lacks_floors(peer) and not sent.lacks_changes(self._order, share):
             return False
-        before = list(peer.sent.ends)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CALL_SECONDS * 0.7):
-                await self._send(peer)
-                return False
-        if peer.sent.ends == before:
+        before = replace(peer.sent)
+        peer.num_senders += 1
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CALL_SECONDS * 0.7):
+                    await self._send(peer, share)
+                    return False
+        finally:
+            peer.num_senders -= 1
+        if peer.sent == before:
             raise OverloadedError(f"{self._address.node} could not send its news in time", hint="Retry.")
         return True
 
-    async def _send(self, peer: Peer, *, wants_news: bool = False) -> None:
-        deadline = self._now() + _CATCH_UP_SECONDS
+    async def _send(self, peer: Peer, share: Share | None, wants_news: Share | None = None) -> None:
+        """Send a peer the records of ``share``. None stands for those that it expects, which may change on the way."""
         try:
-            while await self._send_page(peer, wants_news=wants_news) and self._now() < deadline:
-                pass
+            for _ in range(_MAX_PAGES):
+                if not await self._send_page(peer, share or peer.share, wants_news):
+                    return
         except KvferryError as error:
-            peer.error = error
-            peer.retry_at = self._now() + max(_RETRY_SECONDS, (self._now() - peer.seen_at) / 30)
-            if peer.is_released and peer.pools:
-                peer.incarnation = peer.pools[-1].address.incarnation
+            peer.note_failure(error, self._now())
             self._changed.set()
 
-    async def _send_page(self, peer: Peer, *, wants_news: bool) -> bool:
+    async def _send_page(self, peer: Peer, share: Share, wants_news: Share | None) -> bool:
         """Send a peer sidecar the next batch of this sidecar's records of clients' puts, deletes and bulk erases.
 
         The peer uses them to recognize its stale copies. Return whether this method must be called again.
         """
         order = self._order
         sent = peer.sent
-        version = order.floors.version
-        floors, has_all_floors = self._select_floors(sent)
-        pages = []
-        ends = []
-        for changes, position in zip(order.logs, sent.ends, strict=True):
-            start = max(position, changes.start) if peer.is_relay or position < changes.own_end else changes.end
-            ends.append(min(start + _PAGE_ROWS, changes.end))
-            rows, origins = changes.read(start, ends[-1])
-            pages.append((rows if peer.is_relay else rows[origins != FROM_PEER]).tobytes())
-        is_last = has_all_floors and ends == [changes.end for changes in order.logs]
-        update = OrderUpdate(
-            self._address,
-            self.control,
-            peer.name,
-            order.clock.stamp(),
-            floors,
-            puts=pages[0],
-            deletes=pages[1],
-            wants_news=wants_news,
-            horizons=tuple(changes.fleet_horizon for changes in order.logs),
-            own_horizons=tuple(changes.own_horizon for changes in order.logs),
-            floor_ages=tuple(map(order.measure_age, floors)),
-            log_id=order.log_id,
+        header = OrderUpdate(self._address, self.control, peer.name, order.clock.stamp(), relays=True, is_neighbor=peer.is_chosen)
+        page = read_page(order, sent, share, header)
+        # The peer needs the difference between the clocks to correct the timestamps of erases. So until it has all of those,
+        # this sidecar neither asks for its news nor adopts its clock.
+        is_asking = wants_news is not None and page.has_all_floors
+        update = replace(
+            page.update,
+            wants_news=is_asking,
+            wants_only_floors=wants_news is Share.FLOORS,
+            wants_all=wants_news is Share.ALL,
+            is_current=page.update.is_complete and self._is_current,
         )
         receipt = await self._call(peer, update)
-        order.clock.observe(receipt.clock)
-        self._identify(peer, receipt.incarnation)
+        self._identify(peer, receipt.incarnation, receipt)
         peer.error = None
         peer.is_met = True
-        peer.seen_at = self._now()
-        sent.ends = list(map(max, sent.ends, ends))
-        sent.floors.update((floor.scope, floor) for floor in floors)
-        if has_all_floors:
-            sent.floors_version = max(sent.floors_version, version)
-        return not is_last or receipt.has_more or sent is not peer.sent
-
-    def _has_dropped_unsent(self, peer: Peer) -> bool:
-        """Return whether ``peer`` may have missed a put or delete that was made on this sidecar.
-
-        These changes are sent to peers from logs of limited size, which may overwrite an entry before it is sent.
-        """
-        return any(changes.own_start > position for changes, position in zip(self._order.logs, peer.sent.ends, strict=True))
+        peer.seen_at = peer.responded_at = self._now()
+        peer.cannot_call = receipt.cannot_call
+        peer.followed = receipt.followed
+        sent.merge(page.sent)
+        if receipt.relays and receipt.floors_digest == order.floors.digest:
+            peer.sent.floors_version = order.floors.version
+        if page.has_all_floors:
+            order.clock.observe(receipt.clock)
+        return not page.is_last or receipt.has_more or sent is not peer.sent
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
-        if peer.is_met and not peer.error:
+        if peer.is_met and not peer.error and peer.share is not Share.FLOORS:
             return await rpc.call(self._channels.to(peer.control), api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
-        # Use a new gRPC channel. One that has failed rejects calls until its back-off ends, even if the peer is back.
+        # Use a gRPC channel of its own. The peer may not be called again, and a channel that has failed rejects calls until its
+        # back-off ends, even if the peer is back.
         async with rpc.connect(peer.control) as channel:
             return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
 
-    def _select_floors(self, sent: _Sent) -> tuple[tuple[Floor, ...], bool]:
-        """Select the records of bulk deletions, such as of a tenant's data, that have not been sent to a peer sidecar yet.
 
-        Return as many as fit into one message, and whether that is all of them.
-        """
-        selected: list[Floor] = []
-        nbytes = 0
-        if sent.floors_version != self._order.floors.version:
-            for floor in self._order.floors:
-                if sent.floors.get(floor.scope) is floor:
-                    continue
-                if nbytes > _PAGE_FLOOR_BYTES:
-                    return tuple(selected), False
-                selected.append(floor)
-                nbytes += _FLOOR_BYTES + len(floor.kept)
-        return tuple(selected), True
+async def _pace(num_started: int) -> None:
+    """Wait until another one of many calls may start."""
+    if num_started and not num_started % _CALLS_AT_ONCE:
+        await asyncio.sleep(_CALLS_AT_ONCE / _CALLS_PER_SECOND)

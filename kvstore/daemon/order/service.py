@@ -20,7 +20,8 @@ from kvferry.errors import NotFoundError, OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
-from kvferry.kvstore.daemon.order.exchange import Exchange, Peer
+from kvferry.kvstore.daemon.order.exchange import Exchange
+from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
 from kvferry.kvstore.daemon.pools.cache import CachePool

@@ -21,12 +21,14 @@ from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
+from kvferry.kvstore.order.watermarks import Watermark, Watermarks
 from kvferry.node import NodeInfo
 
 audit = logging.getLogger("kvferry.audit")
 
 _LOG_CAPACITY = 1 << 19  # The number of entries in the log of puts, and in that of deletes. A full log takes 24 MiB.
 _MAX_DISK_FORMATS = 1024
+_WATERMARKS_PER_LOG = 8
 
 
 class OrderStorage(Protocol):
@@ -76,10 +78,10 @@ class Order:
         puts: The log of the latest puts in the fleet.
         deletes: The log of the latest deletes, including that of the old version when a value is replaced. It is separate so that
             frequent puts cannot overwrite them.
-        late: The log of peers' puts and deletes that are older than what the two main logs still cover. It is neither saved nor
-            forwarded to other peers.
+        late: The log of peers' puts and deletes that are older than what the two main logs still cover. It is not saved.
         log_id: The ID by which peers recognize these logs across restarts. It is the time of the first insertion, or 0 before
             that.
+        watermarks: How far each sidecar's changes have been passed on to this one.
         version: A counter that rises whenever this state changes.
         last_recorded: The timestamp of the latest put or delete that this process has made.
         lost_until: The timestamp up to which a crash may have lost the records of this sidecar's puts.
@@ -104,6 +106,7 @@ class Order:
         self.late = ChangeLog(_LOG_CAPACITY)
         self.log_id = 0
         self.followed = FollowedLogs()
+        self.watermarks = Watermarks()
         self.lease = PutLease()
         self.last_recorded = 0
         self.lost_until = 0
@@ -117,6 +120,7 @@ class Order:
         self.exchange: OrderExchange | None = None
         self.origins = count(FROM_EARLIER_RUN + 1)
         self._watchers: list[asyncio.Event] = []
+        self._watermark_reasons: tuple[int, ...] = ()
         self._now = clock.now
 
     @property
@@ -212,36 +216,58 @@ class Order:
             horizons: The timestamps of the newest put and the newest delete that any sidecar's logs have overwritten.
             own_horizons: The same two timestamps, for only the puts and deletes that originated at the peer.
         """
-        is_complete = self.storage is None or self.storage.is_complete
-        has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
-        first_stamp = self.log_id if is_complete else 0
-        followed = self.followed.get(log_id)
-        for log, horizon, own_horizon, last_followed in zip(self.logs, horizons, own_horizons, followed, strict=False):
-            missed = 0
+        for log, horizon in zip(self.logs, horizons, strict=False):
             if horizon > max(log.received, log.fleet_horizon):
-                missed = horizon
-            elif own_horizon > max(last_followed, first_stamp):
-                # The peer's fixed-size change log overwrote some of its own puts or deletes before this sidecar received them, so
-                # record that this sidecar has missed changes. That happens when both sides of a network partition keep writing.
-                missed = own_horizon
-            log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
+                self._note_missed(log, horizon)
             log.fleet_horizon = max(log.fleet_horizon, horizon)
+        self._note_lost(log_id, own_horizons)
         self.followed.advance(log_id, own_horizons)
 
-    def receive(self, log_id: int, puts: Rows, deletes: Rows) -> None:
-        """Add the key-value puts and deletes that a peer sidecar reports to this sidecar's change logs.
+    def note_watermark(self, log_id: int, mark: Watermark) -> None:
+        """Record how far another sidecar's changes have been passed on to this one, and whether any were lost on the way."""
+        version = self.watermarks.version
+        if log_id != self.log_id:
+            self._note_lost(log_id, self.watermarks.merge(log_id, mark))
+        if self.watermarks.version != version:
+            self.followed.advance(log_id, (mark.until, mark.until))
+            self.notify()
+
+    def renew_watermark(self) -> None:
+        """Issue a new watermark for this sidecar's own changes, if one is due.
+
+        One is also due without a change, whenever a log has advanced by a part of its capacity. A peer could otherwise not tell
+        whether this sidecar made changes in the time that the logs have forgotten.
+        """
+        latest = [max(log.own_latest, log.own_horizon) for log in self.logs]
+        turnover = [_WATERMARKS_PER_LOG * (log.end - 1) // log.capacity for log in self.logs]
+        reasons = (*latest, *turnover)
+        if self.log_id and any(reasons) and reasons != self._watermark_reasons:
+            self._watermark_reasons = reasons
+            mark = Watermark(self.clock.stamp(), *latest, self.puts.own_horizon, self.deletes.own_horizon)
+            self.watermarks.replace(self.log_id, mark)
+
+    def receive(self, log_id: int, log: ChangeLog, rows: Rows) -> None:
+        """Add the puts or the deletes that the peer with the log ``log_id`` reports to ``log``.
 
         The logs have a fixed size. Very old entries, such as those of a peer that was long unreachable, go to a separate log
         (``self.late``), so that they do not displace newer ones.
         """
-        latest = [0, 0]
-        for index, (log, rows) in enumerate(zip(self.logs, (puts, deletes), strict=True)):
-            if len(rows):
-                latest[index] = int(rows[:, STAMP].max())
-                is_late = rows[:, STAMP] <= self._get_late_limit(log)
-                self.merge(self.late, rows[is_late])
-                self.merge(log, rows[~is_late])
-        self.followed.advance(log_id, latest)
+        is_late = rows[:, STAMP] <= self._get_late_limit(log)
+        self.merge(self.late, rows[is_late])
+        self.merge(log, rows[~is_late])
+        latest = int(rows[:, STAMP].max(initial=0))
+        self.followed.advance(log_id, (latest, 0) if log is self.puts else (0, latest))
+
+    def receive_late(self, rows: Rows) -> int:
+        """Add the changes that have reached a peer late. Return the highest stamp among those that are refused, or 0.
+
+        What the log of late changes may have had and forgotten is refused, because it could otherwise circle for ever.
+        """
+        for log in (*self.logs, self.late):
+            rows = log.select_news(rows)
+        is_refused = rows[:, STAMP] <= self.late.horizon
+        self.merge(self.late, rows[~is_refused])
+        return int(rows[is_refused, STAMP].max(initial=0))
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
         """Add records of clients' puts or deletes (``rows``) to ``log``.
@@ -253,9 +279,11 @@ class Order:
             self.clock.observe(latest)
             if origin == FROM_PEER:
                 log.received = max(log.received, latest)
+            end = log.end
             log.merge(rows, origin)
             self.log_id = self.log_id or self.clock.stamp()
-            self.notify()
+            if log.end != end:
+                self.notify()
 
     def measure_age(self, floor: Floor) -> int:
         """Return a lower bound on the age, in nanoseconds, of ``floor``, a recorded request to erase cached data.
@@ -300,6 +328,23 @@ class Order:
         for callback in self.on_floor:
             callback()
         self.notify()
+
+    def _note_lost(self, log_id: int, stamps: Sequence[int]) -> None:
+        """Handle the news that one author's puts and deletes up to these two stamps can no longer be sent.
+
+        If they have not arrived before, they are missed. That happens when both sides of a network partition keep writing.
+        """
+        if not any(stamps):
+            return
+        first_stamp = self.log_id if self.storage is None or self.storage.is_complete else 0
+        for log, stamp, followed in zip(self.logs, stamps, self.followed.get(log_id), strict=False):
+            if stamp > max(followed, first_stamp):
+                self._note_missed(log, stamp)
+
+    def _note_missed(self, log: ChangeLog, stamp: int) -> None:
+        is_complete = self.storage is None or self.storage.is_complete
+        has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
+        log.missed = max(log.missed, stamp if has_stamped_values else min(stamp, UNKNOWN_STAMP + 1))
 
     def _get_late_limit(self, log: ChangeLog) -> int:
         return max(log.horizon, log.fleet_horizon, self.lost_until if log is self.puts else 0)

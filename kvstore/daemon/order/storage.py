@@ -390,6 +390,8 @@ class Storage:
             horizon = changes.own_horizon if kind & IS_OWN else changes.horizon
             is_wanted = is_change & (flags == kind) & (rows[:, STAMP] > horizon)
             order.merge(changes, rows[is_wanted], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
+            if not self._is_loaded:
+                changes.loaded_end = changes.end
 
     def _measure_age(self, state: SavedState) -> int:
         """Return the nanoseconds since ``state`` was saved to disk.

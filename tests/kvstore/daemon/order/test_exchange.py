@@ -8,7 +8,7 @@ import pytest
 
 from kvferry.clock import SystemClock
 from kvferry.errors import PeerUnavailableError
-from kvferry.kvstore.daemon.order import exchange, state, storage
+from kvferry.kvstore.daemon.order import exchange, peers, state, storage, updates
 from kvferry.kvstore.daemon.order.service import OrderService
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
@@ -69,10 +69,10 @@ async def fleet(tmp_path, monkeypatch):
     monkeypatch.setattr(storage, "_WAIT_SECONDS", 30.0)
     monkeypatch.setattr(storage, "_MERGE_ROWS", 4)
     monkeypatch.setattr(exchange, "_CALL_SECONDS", 30.0)
-    monkeypatch.setattr(exchange, "_PAGE_ROWS", 7)
-    monkeypatch.setattr(exchange, "_PAGE_FLOOR_BYTES", 100)
-    for pause in ("_MAX_BATCH_SECONDS", "_RETRY_SECONDS"):
-        monkeypatch.setattr(exchange, pause, 0.01)
+    monkeypatch.setattr(updates, "_PAGE_ROWS", 7)
+    monkeypatch.setattr(updates, "_PAGE_FLOORS", 2)
+    monkeypatch.setattr(exchange, "_BATCH_SECONDS", 0.01)
+    monkeypatch.setattr(peers, "_RETRY_SECONDS", 0.01)
     yield fleet
     for name in list(fleet.members):
         await fleet.kill(name)
@@ -114,7 +114,7 @@ async def test_acknowledged_erase_survives_a_crash_of_both_sidecars(fleet):
 async def delete_in_batches(order, heads, listeners=()):
     for first in range(0, len(heads), CAPACITY // 4):
         delete(order, heads[first : first + CAPACITY // 4])
-        await order.exchange.send_to(order.exchange.peers.values())
+        await order.exchange.send_to(order.exchange.peers.values(), share=updates.Share.ALL)
         for each in (order, *listeners):
             assert not await each.storage.save()
 
@@ -166,7 +166,8 @@ async def test_sidecars_detect_missed_deletes_after_a_long_partition_even_if_the
         await delete_in_batches(order, HEADS[: 2 * CAPACITY])
     if interruption == "forgotten peers":
         for order in sides:
-            order.exchange.peers.clear()
+            for peer in list(order.exchange.peers.values()):
+                order.exchange.peers.forget(peer)
     else:
         suffix = "2" if interruption == "new names" else ""
         for name in "ab":
@@ -186,5 +187,5 @@ async def test_starting_sidecar_does_not_assume_it_missed_deletes_when_old_delet
         (fleet.folder / name).rename(fleet.folder / f"{name}2")
     orders = [await fleet.start(name) for name in ("a2", "b2", "c")]
     for order in orders:
-        await order.exchange.send_to(order.exchange.peers.values())
+        await order.exchange.send_to(order.exchange.peers.values(), share=updates.Share.ALL)
     assert all(order.deletes.missed <= UNKNOWN_STAMP + 1 for order in orders)

@@ -233,7 +233,7 @@ def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_u
     async def finish_catching_up():
         has_news.set()
 
-    monkeypatch.setattr(exchange, "_request_news", lambda _: has_news.wait())
+    monkeypatch.setattr(exchange, "_request_changes", lambda _: has_news.wait())
     monkeypatch.setattr(exchange, "_now", lambda: read_clock() + 6.0)
     assert markers.count_hits(sidecar, "acme") == markers.NUM_BLOCKS
     client = connect(SPEC, sidecar)

@@ -1,0 +1,142 @@
+"""The other sidecars with which a sidecar exchanges puts, deletes and erases, and which of them are its neighbors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, ValuesView
+from dataclasses import dataclass, field
+
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.kvstore.daemon.order.updates import Sent, Share
+from kvferry.kvstore.order.neighbors import Health, Rings
+from kvferry.node import NodeInfo
+
+HEARTBEAT_SECONDS = 2.0
+"""How often a sidecar calls the neighbors that it has chosen, even without news, to notice when it is cut off from them."""
+
+# Departed peers are forgotten when the directory no longer lists them. This limit applies while it cannot be asked.
+_MAX_PEERS = 4096
+_RETRY_SECONDS = 1.0
+_MAX_RETRY_SECONDS = 60.0
+
+
+@dataclass(eq=False, slots=True)
+class Peer:
+    """Another sidecar that must learn of this sidecar's puts, deletes and erases. Times are on the event loop's clock.
+
+    Attributes:
+        seen_at: When it last called, responded or appeared in the cluster directory.
+        pools: Its KV pools, as the cluster directory last listed them.
+        error: Why the last RPC to it failed, if it did.
+        is_met: Whether its current process has responded.
+        relays: Whether it passes every record on, as releases after 0.7 do. None if that is unknown.
+        is_chosen: Whether this sidecar has chosen it as a neighbor.
+        has_chosen: Whether it has chosen this sidecar as a neighbor.
+        cannot_call: Whether it has said that its calls to this sidecar fail.
+        current_at: When it last said that it is up to date with the fleet, and has sent this sidecar all that it knows.
+        num_senders: The number of tasks that are sending it changes.
+        followed: The stamps up to which it has this sidecar's own puts and deletes, or knows that it has missed them.
+        gaps: The stamps up to which it may have left out puts and deletes since it last sent its watermarks.
+    """
+
+    control: str
+    name: str
+    seen_at: float
+    incarnation: str = ""
+    pools: list[NodeInfo] = field(default_factory=list)
+    error: KvferryError | None = None
+    responded_at: float = -math.inf
+    failing_since: float = 0.0
+    retry_at: float = 0.0
+    is_met: bool = False
+    relays: bool | None = None
+    is_chosen: bool = False
+    has_chosen: bool = False
+    cannot_call: bool = False
+    current_at: float = -math.inf
+    num_senders: int = 0
+    sent: Sent = field(default_factory=Sent)
+    followed: tuple[int, ...] = (0, 0)
+    gaps: list[int] = field(default_factory=lambda: [0, 0])
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the peer runs 0.4 or earlier, which lacks the SyncOrder RPC."""
+        return isinstance(self.error, ProtocolError)
+
+    @property
+    def share(self) -> Share:
+        """The records that the peer expects from this sidecar. One of 0.5 to 0.7 expects every change from its author."""
+        if self.is_chosen or self.has_chosen:
+            return Share.ALL
+        return Share.FLOORS if self.relays else Share.OWN
+
+    def judge_health(self, now: float) -> Health:
+        if self.error or self.cannot_call:
+            return Health.FAILING
+        if self.relays is False:
+            return Health.RELEASED
+        return Health.WORKING if now - self.responded_at < 2 * HEARTBEAT_SECONDS else Health.UNKNOWN
+
+    def note_failure(self, error: KvferryError, now: float) -> None:
+        if self.error is None:
+            self.failing_since = now
+        self.error = error
+        pause = (now - self.seen_at) / 30
+        if self.share is Share.FLOORS:  # Its neighbors will bring it up to date.
+            pause = max(pause, now - self.failing_since)
+        self.retry_at = now + min(max(_RETRY_SECONDS, pause), _MAX_RETRY_SECONDS)
+        if self.is_released and self.pools:
+            self.incarnation = self.pools[-1].address.incarnation
+
+
+class Peers(Mapping[str, Peer]):
+    """A sidecar's peers by control address. It keeps their names in the dictionary ``saved``, which outlives a restart."""
+
+    def __init__(self, saved: dict[str, str]) -> None:
+        self._saved = saved
+        self._peers: dict[str, Peer] = {}
+        self._rings = Rings()
+        self._chosen: list[Peer] = []
+
+    def __getitem__(self, control: str) -> Peer:
+        return self._peers[control]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._peers)
+
+    def __len__(self) -> int:
+        return len(self._peers)
+
+    def values(self) -> ValuesView[Peer]:
+        return self._peers.values()
+
+    def ensure(self, control: str, name: str, now: float) -> Peer:
+        """Return the peer at an address, which has just been seen under this name. Add it if it is new."""
+        if control not in self._peers:
+            if len(self._peers) >= _MAX_PEERS:
+                self.forget(min(self._peers.values(), key=lambda peer: peer.seen_at))
+            self._peers[control] = Peer(control, name, now)
+            self._rings.add(control)
+        peer = self._peers[control]
+        peer.name = name
+        peer.seen_at = now
+        self._saved[control] = name
+        return peer
+
+    def forget(self, peer: Peer) -> None:
+        del self._peers[peer.control]
+        self._rings.remove(peer.control)
+        self._saved.pop(peer.control, None)
+
+    def list_nearest(self, own: str, num_each_way: int) -> list[Peer]:
+        """Return the peers that are next to the sidecar at ``own`` in the rings, and so are or may become its neighbors."""
+        return [self._peers[control] for control in self._rings.list_nearest(own, num_each_way)]
+
+    def choose_neighbors(self, own: str, now: float) -> None:
+        chosen = self._rings.choose(own, lambda control: self._peers[control].judge_health(now))
+        for peer in self._chosen:
+            peer.is_chosen = False
+        self._chosen = [self._peers[control] for control in chosen]
+        for peer in self._chosen:
+            peer.is_chosen = True
