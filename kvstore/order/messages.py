@@ -67,6 +67,7 @@ class TierErasure:
     stored_weights: tuple[str, ...] = ()
     num_scanned: int = 0
     note: str = ""
+    num_left: int = 0
 
 
 @dataclass(frozen=True, slots=True)
