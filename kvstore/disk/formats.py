@@ -19,6 +19,7 @@ from pathlib import Path
 from kvferry.common import logs
 from kvferry.kvstore.disk.dirty_flags import list_flags
 from kvferry.kvstore.disk.headers import repair_header
+from kvferry.kvstore.disk.heartbeat import PIECE_BYTES, beat
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots, parse_rows
 
@@ -50,6 +51,7 @@ def scan_index(path: Path) -> Iterator[tuple[Slots, Rows]]:
         first = 0
         index.seek(DESCRIPTION_BYTES)
         while data := index.read(CHUNK_SLOTS * RECORD_BYTES):
+            beat()
             yield parse_rows(data, first)
             first += CHUNK_SLOTS
 
@@ -106,7 +108,7 @@ class FormatSpace:
         for name in _FILES:
             with contextlib.suppress(FileNotFoundError):
                 # Truncate the file before deleting it, which frees its space even if a reader has it open.
-                os.truncate(other.path / name, 0)
+                shrink_file(other.path / name, 0)
                 (other.path / name).unlink()
         for flag in list_flags(other.path):
             flag.unlink()
@@ -158,14 +160,23 @@ class _Inactive:
                 index.seek(DESCRIPTION_BYTES + first * RECORD_BYTES)
                 if data := index.read(CHUNK_SLOTS * RECORD_BYTES).rstrip(b"\0"):
                     return first + -(-len(data) // RECORD_BYTES)
+                beat()
         return 0
 
     def truncate(self, slots: int) -> None:
         if slots < self.slots:
             os.truncate(self.path / "index", DESCRIPTION_BYTES + slots * RECORD_BYTES)
             os.utime(self.path / "index", ns=(self.used_at, self.used_at))
-            os.truncate(self.path / "blocks", slots * self.slot_bytes)
+            shrink_file(self.path / "blocks", slots * self.slot_bytes)
             self.slots = slots
+
+
+def shrink_file(file: Path | int, size: int) -> None:
+    """Truncate a file, given by path or descriptor, to ``size``. Freeing terabytes takes long, so it is done in pieces."""
+    for end in range(os.stat(file).st_size - PIECE_BYTES, size, -PIECE_BYTES):  # noqa: PTH116 - it may be a descriptor
+        os.truncate(file, end)
+        beat()
+    os.truncate(file, size)
 
 
 def read_header(path: Path) -> bytes:

@@ -1,18 +1,24 @@
-"""Gives the system calls on one drive a time limit, so that a drive that hangs fails like any other."""
+"""Gives the system calls on one drive a time limit, so that a drive that hangs fails like any other.
+
+Work that grows with the disk sends heartbeats, each of which restarts its limit.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, TypeVar
 
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
+from kvferry.kvstore.disk.heartbeat import run_with_listener
 from kvferry.kvstore.disk.stripes import Drive
 
 __all__ = ["HANG_SECONDS", "NOT_RESPONDING", "WatchedDrive"]
@@ -41,9 +47,13 @@ class TimedDrive(Drive):
 
     def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
         call = object()
-        self._deadlines[call] = time.monotonic() + HANG_SECONDS * (_SLOW_FACTOR if is_slow else 1)
+
+        def set_deadline() -> None:
+            self._deadlines[call] = time.monotonic() + HANG_SECONDS * (_SLOW_FACTOR if is_slow else 1)
+
+        set_deadline()
         try:
-            return work()
+            return run_with_listener(work, set_deadline)
         finally:
             del self._deadlines[call]
 
@@ -72,10 +82,15 @@ class WatchedDrive(Drive):
     def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
         if self.is_hung:
             raise TimeoutError(errno.ETIMEDOUT, NOT_RESPONDING)
-        done: Future[T] = self._threads.submit(self._clean_up_and_run, work)
+        has_progressed = threading.Event()
+        done: Future[T] = self._threads.submit(self._clean_up_and_run, partial(run_with_listener, work, has_progressed.set))
         step_seconds = HANG_SECONDS * (_SLOW_FACTOR if is_slow else 1) / _NUM_STEPS
-        if any(not futures.wait([done], step_seconds).not_done for _ in range(_NUM_STEPS)):
-            return done.result()
+        num_idle_steps = 0
+        while num_idle_steps < _NUM_STEPS:
+            if futures.wait([done], step_seconds).done:
+                return done.result()
+            num_idle_steps = 0 if has_progressed.is_set() else num_idle_steps + 1
+            has_progressed.clear()
         self._overdue.add(done)
         done.add_done_callback(self._overdue.discard)
         if undo is not None:
