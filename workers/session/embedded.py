@@ -25,6 +25,7 @@ from kvferry.common.options import ENV_PREFIX, environment_of_children
 from kvferry.common.supervisor import restarting
 from kvferry.errors import ConfigError, Stage, Where
 from kvferry.kvstore.numa import reset_memory_policy
+from kvferry.kvstore.progress import extend_wait
 from kvferry.workers.session import guard
 from kvferry.workers.session.sidecar_options import format_flags, format_value, name_settings, normalize_options
 
@@ -105,6 +106,8 @@ class SidecarProcess:
         deadline = time.monotonic() + _STOP_SECONDS
         terminated = None
         while self._thread.is_alive():
+            if time.monotonic() > deadline:  # The sidecar may still be saving its blocks.
+                deadline += extend_wait(self._socket_dir, _STOP_SECONDS)
             if (process := self._process) is not None and time.monotonic() > deadline:
                 process.kill()
             elif process is not None and process is not terminated:

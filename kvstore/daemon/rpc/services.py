@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
@@ -33,6 +32,7 @@ from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
+from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
@@ -40,8 +40,6 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.types import OwnerId, Role, decode_owner
 
 __all__ = ["PoolServices", "with_low_priority"]
-
-log = logging.getLogger(__name__)
 
 # A transfer of model weights first waits for KV transfers to end. The wait is limited to this many polls, because a busy sidecar
 # always has a KV transfer in progress.
@@ -93,20 +91,15 @@ class PoolServices:
             for work in (self._announcer.run(), self._node.sweep(), *(self._cache.create_work() if self._cache else ())):
                 group.create_task(work)
 
-    async def flush(self, seconds: float) -> None:
-        """End the worker's session, and give the disk and object tiers up to ``seconds`` to store the blocks that they lack.
+    async def flush(self, seconds: float, may_go_on: Callable[[str], bool] = lambda progress: True) -> None:
+        """End the worker's session, and let the disk and object tiers store the blocks that they lack. See ``flush_tiers``.
 
         The background tasks of :meth:`run` do the writing, so they must still be running.
         """
         node = self._node
-        if not (tiers := [tier for tier in (node.disk, node.objects) if tier] if isinstance(node, CachePool) else []):
-            return
-        self._stop_serving()
-        try:
-            async with asyncio.timeout(seconds):
-                await asyncio.gather(*(tier.flush() for tier in tiers))
-        except TimeoutError:
-            log.warning("%s stops with blocks that its disk or object store has not taken within %g s", node.address, seconds)
+        if isinstance(node, CachePool) and (node.disk or node.objects):
+            self._stop_serving()
+            await flush_tiers(node, seconds, may_go_on)
 
     async def leave(self) -> None:
         """End the worker's session and withdraw from the directory."""

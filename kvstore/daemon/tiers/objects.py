@@ -101,6 +101,10 @@ class ObjectTier:
         pool = self._pool
         return TierUse(pool.written, pool.restored, pool.damaged) if pool is not None else None
 
+    def count_pending(self) -> int:
+        """Return the number of objects that are queued for upload."""
+        return self._pool.backlog.num_runs if self._pool is not None else 0
+
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         if stored >= len(keys) or (pool := self._current()) is None:

@@ -61,6 +61,10 @@ class PendingRuns:
         # which tells the uploader to discard the copy.
         self._watched: dict[int, set[BlockKey]] = {}
 
+    @property
+    def num_runs(self) -> int:
+        return len(self._ends)
+
     async def catch_up(self) -> None:
         """Update the upload queue from all blocks that the pool has stored and evicted since the last call."""
         while self._position != self._store.position:
