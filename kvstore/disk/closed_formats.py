@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +21,7 @@ from kvferry.kvstore.disk.dirty_flags import mark_intact, may_be_torn
 from kvferry.kvstore.disk.files import lock_for_sweep, measure_slot, write_all
 from kvferry.kvstore.disk.formats import list_formats, read_header, scan_index
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_TENANT, RECORD_BYTES, find_newer_format, is_header
-from kvferry.kvstore.disk.rows import CHECKSUM, ROW_WORDS, TENANT, TURN, Mask, Rows, Slots, compute_seals
+from kvferry.kvstore.disk.rows import CHECKSUM, CHUNK_SLOTS, ROW_WORDS, TENANT, TURN, Mask, Rows, Slots, compute_seals
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once, find_runs, zero_slots
 from kvferry.kvstore.value_heads import VALUES_MODEL
@@ -141,7 +141,7 @@ def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int)
 
 
 def _redate_format(path: Path, fields: Mapping[str, object], cutoffs: Cutoffs, stamp: int) -> None:
-    slots, rows = _read_records(path)
+    slots, rows = _join_chunks(scan_index(path))
     numbers = np.arange(len(rows))
     is_below = select_erased(rows, numbers, cutoffs, _find_weights(fields))
     if str(fields.get("model")).startswith(VALUES_MODEL):
@@ -162,7 +162,7 @@ def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tall
     has_values = str(fields.get("model")).startswith(VALUES_MODEL)
     if not has_values and all(floor.scope.marker for floor in cutoffs):
         return
-    records = [files.run(_read_records) for files in parts]
+    records = list(map(_read_records, parts))
     used = [slots for slots, _ in records]
     rows = np.concatenate([each for _, each in records])
     del records
@@ -181,7 +181,9 @@ def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tall
         block_bytes = files.run(partial(_find_block_bytes, header=header))
         if files.run(may_be_torn):
             is_dead_here |= _select_torn(files, slots, checksums_here, block_bytes)
-        files.run(partial(_erase_records, slots=slots[is_dead_here]))
+        dead = slots[is_dead_here]
+        for first in range(0, len(dead) or 1, CHUNK_SLOTS):
+            files.run(partial(_erase_records, slots=dead[first : first + CHUNK_SLOTS]))
         _zero_others(files, slots[~is_dead_here], measure_slot(block_bytes))
         files.run(mark_intact)
 
@@ -229,8 +231,14 @@ def _measure_contents(path: Path) -> int:
         return 0
 
 
-def _read_records(path: Path) -> tuple[Slots, Rows]:
-    chunks = [(np.zeros(0, np.int64), np.zeros((0, ROW_WORDS), np.uint64)), *scan_index(path)]
+def _read_records(files: _Files) -> tuple[Slots, Rows]:
+    """Read an index with one call to the drive for each chunk, because each call has a time limit."""
+    chunks = scan_index(files.path)
+    return _join_chunks(iter(partial(files.run, lambda _: next(chunks, None)), None))
+
+
+def _join_chunks(found: Iterable[tuple[Slots, Rows]]) -> tuple[Slots, Rows]:
+    chunks = [(np.zeros(0, np.int64), np.zeros((0, ROW_WORDS), np.uint64)), *found]
     return np.concatenate([slots for slots, _ in chunks]), np.concatenate([rows for _, rows in chunks])
 
 

@@ -36,7 +36,7 @@ from kvferry.kvstore.disk.records import (
     read_records,
 )
 from kvferry.kvstore.disk.rows import Rows, Slots, parse_rows
-from kvferry.kvstore.disk.zeroing import zero_slots
+from kvferry.kvstore.disk.zeroing import find_runs, zero_slots
 
 __all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
 
@@ -165,6 +165,11 @@ class DiskFiles:
         """Mark the disk slots of ``records`` as empty in the index file. The blocks' data is not overwritten."""
         for record in records:
             write_all(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
+
+    def forget_slots(self, slots: Slots) -> None:
+        """Do :meth:`forget` by slot number, with one write for each run of consecutive ``slots``."""
+        for first, count in find_runs(slots):
+            write_all(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
 
     def sync(self) -> None:
         """Make the changes to the index file survive a power failure."""

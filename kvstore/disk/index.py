@@ -22,7 +22,7 @@ from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.records import NO_TENANT, Record
 from kvferry.kvstore.disk.reported import ReportedKeys
-from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Slots, has_parent, list_keys, make_rows
+from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Rows, Slots, has_parent, list_keys, make_rows
 from kvferry.kvstore.disk.victims import Victims
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
 
@@ -170,6 +170,10 @@ class DiskIndex:
         """Return the keys of the blocks whose parent is ``key``, which need not be on disk."""
         return list(map(self.slots.read_key, self._children.iterate(key)))
 
+    def find_first_children(self, keys: Rows) -> Slots:
+        """Return the slot of one child of each key, or NONE. Each row of ``keys`` is a key as two 64-bit words."""
+        return self._children.find_firsts(keys)
+
     def select_leaves(self, slots: Slots) -> Slots:
         """Return those of ``slots`` whose blocks have no children."""
         return self._victims.select_leaves(slots)
@@ -274,6 +278,29 @@ class DiskIndex:
             return None
         self._free_slot(slot)
         return self._remove(slot)
+
+    def forget_all(self, slots: Slots) -> None:
+        """Do :meth:`forget` for the blocks in distinct, occupied ``slots``, at a fraction of the cost for each.
+
+        :attr:`on_remove` receives only the records without a parent.
+        """
+        table = self.slots
+        rows = table.rows[slots]
+        is_child = has_parent(rows)
+        table.remove_all(slots)
+        self.reported.unmark_all(slots)
+        self.journal.extend(list_keys(rows), [Removal.NEEDED] * len(slots))
+        for slot in slots[~is_child].tolist():
+            self.on_remove(table.read(slot))
+        for tenant in self._blocks:
+            self._blocks[tenant] -= int(np.count_nonzero(rows[:, TENANT] == np.uint64(tenant)))
+        self._children.remove_all(slots[is_child])
+        for slot in self._victims.select_leaves(slots).tolist():
+            self._victims.remove_leaf(slot)
+        parents = np.unique(table.find_all(rows[is_child, PARENT : PARENT + 2]))
+        for slot in self._children.select_leaves(parents[parents != NONE]).tolist():
+            self._victims.add_leaf(slot, self._get_tenant(slot))
+        self._free.add_all(slots[~np.isin(slots, list(self._locked))])
 
     def forget_from(self, keys: Iterable[BlockKey], kept: Container[BlockKey] = ()) -> list[Record]:
         """Free the slots of ``keys`` and all their descendants except ``kept``, and return the removed records."""

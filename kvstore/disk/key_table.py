@@ -12,7 +12,7 @@ from itertools import count
 import numpy as np
 
 from kvferry.keys import KEY_BYTES
-from kvferry.kvstore.disk.rows import KEY, PARENT, Mask, Rows, Slots
+from kvferry.kvstore.disk.rows import KEY, PARENT, Mask, Rows, Slots, list_keys
 
 __all__ = ["MAX_SLOTS", "NONE", "Children", "KeyTable"]
 
@@ -64,6 +64,20 @@ class KeyTable:
                 cells[gap] = cell
                 gap = position
         cells[gap] = 0
+
+    def remove_all(self, slots: Slots) -> None:
+        """Remove distinct disk slots that are in the table. The entries that follow each gap are inserted again."""
+        positions = self._hash(self._low[slots], self._high[slots])
+        searching = np.arange(len(slots))
+        while len(searching := searching[self.get_at(positions[searching]) != slots[searching]]):
+            positions[searching] = (positions[searching] + 1) % self._size
+        displaced = [slots[:0]]
+        while len(positions):
+            self._array[positions] = 0
+            positions = (positions + 1) % self._size
+            positions = positions[self._array[positions] != 0]
+            displaced.append(self.get_at(positions))
+        self.insert_all(np.concatenate(displaced))
 
     def insert_all(self, slots: Slots) -> tuple[Slots, Slots]:
         """Insert disk slots into the hash table under their records' keys, skipping those whose key is already there.
@@ -164,6 +178,10 @@ class Children:
         first = self._first.find(parent)
         return 0 if first == NONE else -self._previous[first]
 
+    def find_firsts(self, parents: Rows) -> Slots:
+        """Return the slot of each key's first child, or NONE. Each row of ``parents`` is a key as two 64-bit words."""
+        return self._first.find_all(parents)
+
     def iterate(self, parent: bytes) -> Iterator[int]:
         """Yield the disk slots of the blocks that directly follow ``parent``. Do not add or remove children while iterating."""
         slot = self._first.find(parent)
@@ -195,6 +213,14 @@ class Children:
         first = self._first.find(parent)
         self._previous[first] += 1
         return -self._previous[first]
+
+    def remove_all(self, slots: Slots) -> None:
+        """Do :meth:`remove` for each of the disk ``slots``. Every slot's record must have a parent key."""
+        is_only_child = self._links[1][slots] == -1
+        self._first.remove_all(slots[is_only_child])
+        siblings = slots[~is_only_child]
+        for parent, slot in zip(list_keys(self._rows[siblings], PARENT), siblings.tolist(), strict=True):
+            self.remove(parent, slot)
 
     def add_all(self, slots: Slots) -> None:
         """Add each of the disk ``slots`` to its parent block's list of children. Every slot's record must have a parent key."""

@@ -39,6 +39,7 @@ class RecordTable(Sequence[Record | None]):
         self.num_records = 0
         self._bytes = self.rows.reshape(-1).view(np.uint8).data
         self._is_used = np.zeros(num_slots, np.bool_)
+        self._is_zeroed = np.zeros(num_slots, np.bool_)  # Nothing is known about the slots of files that were just opened.
 
     def __len__(self) -> int:
         return len(self._is_used)
@@ -71,12 +72,23 @@ class RecordTable(Sequence[Record | None]):
         record.pack_into(self._bytes, record.slot * ROW_BYTES)
         self._keys.put(record.key, record.slot)
         self._is_used[record.slot] = True
+        self._is_zeroed[record.slot] = False
         self.num_records += 1
 
     def remove(self, record: Record) -> None:
         self._keys.remove(record.key)
         self._is_used[record.slot] = False
         self.num_records -= 1
+
+    def remove_all(self, slots: Slots) -> None:
+        """Remove the records of distinct, occupied slots. Their rows can be read until the slots are reused."""
+        self._keys.remove_all(slots)
+        self._is_used[slots] = False
+        self.num_records -= len(slots)
+
+    def find_all(self, keys: Rows) -> Slots:
+        """Return the slot of each key, or NONE. Each row of ``keys`` is a key as two 64-bit words."""
+        return self._keys.find_all(keys)
 
     def load(self, slots: Slots, rows: Rows) -> Slots:
         """Enter the index records ``rows`` into the empty disk ``slots``.
@@ -112,6 +124,16 @@ class RecordTable(Sequence[Record | None]):
 
     def select_empty(self, slots: Slots) -> Slots:
         return slots[~self._is_used[slots]]
+
+    def select_used(self, slots: Slots) -> Slots:
+        return slots[self._is_used[slots]]
+
+    def select_unzeroed(self, slots: Slots) -> Slots:
+        """Return those of ``slots`` that are empty, but may still have the bytes of a block."""
+        return self.select_empty(slots[~self._is_zeroed[slots]])
+
+    def mark_zeroed(self, slots: Slots) -> None:
+        self._is_zeroed[slots] = True
 
     def check_invariants(self) -> None:
         """Raise AssertionError unless the hash table maps each record's key to that record's slot, and has no other entries."""

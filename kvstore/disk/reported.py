@@ -11,6 +11,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.disk.rows import Slots, list_keys
 from kvferry.kvstore.pool.key_map import create_key_map
 
 __all__ = ["ReportedKeys"]
@@ -63,6 +64,14 @@ class ReportedKeys:
         self._marks = np.zeros(len(self._table), np.bool_).data
         self._num_marked = 0
         self.num_resets += 1
+
+    def unmark_all(self, slots: Slots) -> None:
+        """Do :meth:`unmark` for the block in each of the disk ``slots``."""
+        marks = np.frombuffer(self._marks, np.bool_)
+        marked = slots[marks[slots]]
+        marks[marked] = False
+        self._num_marked -= len(marked)
+        self.unmarked.append_all(list_keys(self._table.rows[marked]), [b""] * len(marked))
 
     def unmark(self, record: Record) -> None:
         """Keep remembering that a block's key was reported to the cluster directory, although the block is leaving the disk.

@@ -100,6 +100,11 @@ def list_keys(rows: Rows, column: int = KEY) -> list[BlockKey]:
     return keys
 
 
+def split_words(keys: Iterable[BlockKey]) -> Rows:
+    """Return a row of two 64-bit words for each key."""
+    return np.frombuffer(b"".join(keys), np.uint64).reshape(-1, 2)
+
+
 def _multiply_high(left: Rows, right: Rows) -> Rows:
     """Multiply two uint64 arrays element by element, and return the upper 64 bits of each 128-bit product."""
     left_low = left & _LOW_HALF

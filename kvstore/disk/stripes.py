@@ -157,16 +157,17 @@ class StripedFiles:
         for number, blocks in self._split(list(enumerate(records))).items():
             self._run(number, partial(self._files[number].forget, [record for _, record in blocks]))
 
+    def forget_slots(self, slots: Slots) -> None:
+        for number, own in self._split_slots(slots):
+            self._run(number, partial(self._files[number].forget_slots, own))
+
     def sync(self) -> None:
         for number, files in enumerate(self._files):
             self._run(number, files.sync, is_slow=True)
 
     def zero(self, slots: Slots) -> None:
-        groups: dict[int, list[int]] = {}
-        for number, slot in map(self._locate, slots.tolist()):
-            groups.setdefault(number, []).append(slot)
-        for number, own in groups.items():
-            self._run(number, partial(self._files[number].zero, np.array(own)), is_slow=True)
+        for number, own in self._split_slots(slots):
+            self._run(number, partial(self._files[number].zero, own), is_slow=True)
 
     def sync_contents(self) -> None:
         for number, files in enumerate(self._files):
@@ -221,6 +222,14 @@ class StripedFiles:
             number, slot = self._locate(record.slot)
             groups.setdefault(number, []).append((place, _move(record, slot)))
         return groups
+
+    def _split_slots(self, slots: Slots) -> Iterator[tuple[int, Slots]]:
+        """Yield the index of each directory that has any of ``slots``, and their numbers there."""
+        rows, within = np.divmod(slots, self._stripe_slots * len(self._files))
+        firsts = rows * self._stripe_slots
+        numbers, offsets = np.divmod(within, np.minimum(self._stripe_slots, self._slots_each - firsts))
+        for number in np.unique(numbers).tolist():
+            yield number, (firsts + offsets)[numbers == number]
 
     def _locate(self, slot: int) -> tuple[int, int]:
         """Return the index of a slot's directory, and the slot's number there."""

@@ -30,9 +30,10 @@ def count_zeroed_at_once(slot_bytes: int) -> int:
 
 def find_runs(slots: Slots) -> Iterator[tuple[int, int]]:
     """Yield the first slot and the length of each run of consecutive ``slots``."""
-    for run in np.split(slots, np.flatnonzero(np.diff(slots) != 1) + 1):
-        if len(run):
-            yield int(run[0]), len(run)
+    if len(slots):
+        starts = np.concatenate(([0], np.flatnonzero(np.diff(slots) != 1) + 1))
+        lengths = np.diff(starts, append=len(slots))
+        yield from zip(slots[starts].tolist(), lengths.tolist(), strict=True)
 
 
 def zero_slots(fd: int, slots: Slots, slot_bytes: int) -> None:
