@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
+from itertools import compress
+
+import numpy as np
 
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
-from kvferry.kvstore.daemon.order.gate import hash_tenant
+from kvferry.kvstore.daemon.order.gate import find_certain_time, hash_tenant
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.disk_owner import DiskOwner
+from kvferry.kvstore.disk.dead_records import select_erased
+from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.disk.rows import TENANT, Mask, Rows, Slots, list_keys, split_words
 from kvferry.kvstore.value_heads import VALUES_MODEL
 
 
@@ -73,6 +81,46 @@ class DiskFloors:
         if not self.count_live((record,)):
             self._eraser.count(self._store.weights, record.tenant, 1)
 
+    def note_removals(self, rows: Rows, slots: Slots) -> None:
+        """Do :meth:`note_removal` for the records in ``slots``, which the running erase is about to remove."""
+        erased = slots[self._select_doomed(rows, slots)]
+        distinct, counts = np.unique(rows[erased, TENANT], return_counts=True)
+        for tenant, num_blocks in zip(distinct.tolist(), counts.tolist(), strict=True):
+            self._eraser.count(self._store.weights, tenant, num_blocks)
+
+    def skip_doomed(self, index: DiskIndex, keys: Collection[BlockKey]) -> Collection[BlockKey]:
+        """Return ``keys`` without those whose records a pending erase will remove, or that have nothing left on disk.
+
+        That erase removes them in bulk and in pieces, whereas deleting a key removes all of its descendants at once.
+        """
+        if not keys or not self._eraser.pending:
+            return keys
+        listed = list(keys)
+        words = split_words(listed)
+        slots = index.slots.find_all(words)
+        is_doomed = self._select_doomed(index.slots.rows, slots)
+        is_missing = slots == NONE
+        is_doomed[is_missing] = True
+        children = index.find_first_children(words[is_missing])
+        has_live_child = (children != NONE) & ~self._select_doomed(index.slots.rows, children)
+        is_doomed[np.flatnonzero(is_missing)[has_live_child]] = False
+        return list(compress(listed, ~is_doomed))
+
+    def select_surviving_copies(self, rows: Rows) -> Mask:
+        """Return a mask of the erased records ``rows`` whose blocks may stay in memory after the sweep of memory.
+
+        Such a block was either cached again after the erase, or has another tenant in memory, such as none.
+        """
+        order = self._node.order
+        until = min((find_certain_time(order, floor) for floor in self._eraser.pending), default=-math.inf)
+        found = self._store.find(list_keys(rows))
+        is_found = np.array([block is not None for block in found], np.bool_)
+        blocks = [block for block in found if block is not None]
+        stored_at, namespaces = self._store.ask(lambda pool, _: pool.read_origins(blocks))
+        tenants = np.array(list(map(hash_tenant, namespaces)), np.uint64)
+        is_found[is_found] = (np.array(stored_at) > until) | (tenants != rows[is_found, TENANT])
+        return is_found
+
     def sweep_again(self) -> None:
         self._eraser.repeat()
 
@@ -85,6 +133,9 @@ class DiskFloors:
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:
             self._node.discard(keys)
+
+    def _select_doomed(self, rows: Rows, slots: Slots) -> Mask:
+        return select_erased(rows, slots, self._eraser.pending, self._store.weights)
 
     def _find_head(self, key: BlockKey) -> BlockKey:
         """Follow the parents of the block ``key``, and return the key of the first block in that chain.

@@ -37,6 +37,7 @@ class Eraser:
     Attributes:
         left: The number of blocks that remained after the last ``sweep``, by (model digest, whether their tenant is known). The
             tier sets it, so that progress reports can count the blocks that could not be attributed.
+        pending: The erases that a running or later ``sweep`` has yet to finish.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class Eraser:
         amend: Callable[[Floor, TierErasure], TierErasure] = lambda _, report: report,
     ) -> None:
         self.left: Counter[tuple[str, bool]] = Counter()
+        self.pending: Cutoffs = {}
         self._tier = tier
         self._floors = order.floors
         self._sweep = sweep
@@ -119,8 +121,7 @@ class Eraser:
         pause = 0.0
         while True:
             self._wakeup.clear()
-            floors = [floor for floor in self._floors if self._swept.get(floor.scope) != floor]
-            pending = {floor: self._floors.get_cutoff(floor.scope) for floor in floors}
+            pending = self._update_pending()
             try:
                 await self._sweep_pending(pending)
                 self._problem = ""
@@ -143,6 +144,12 @@ class Eraser:
             await self._sweep(pending)
             swept.update((floor.scope, floor) for floor in pending)
             self._finished.update((floor.scope, floor) for floor in pending if self._floors.get(floor.scope) == floor)
+            self._update_pending()
+
+    def _update_pending(self) -> Cutoffs:
+        floors = [floor for floor in self._floors if self._swept.get(floor.scope) != floor]
+        self.pending = {floor: self._floors.get_cutoff(floor.scope) for floor in floors}
+        return self.pending
 
     def _note_floor(self) -> None:
         for scope, floor in list(self._finished.items()):
@@ -150,14 +157,19 @@ class Eraser:
                 del self._finished[scope]
                 del self._num_erased[scope]
         self._problem = ""
+        self._update_pending()
         self._wakeup.set()
 
 
-async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
+async def wait_for_tier(
+    order: Order, tier: str, floors: Iterable[Floor], on_wait: Callable[[int], None] = lambda _: None
+) -> bool:
     """Wait until every pool has finished erasing data from the storage tier ``tier``, or has reported a problem.
 
     Each of ``floors`` is a request to erase data, such as a tenant's or a model's. It is not waited for once a newer request for
     the same data has replaced it. Return True if no pool has reported a problem.
+
+    Before each pause, ``on_wait`` receives the number of blocks that the pools have left.
     """
     is_done = True
     for floor in floors:

@@ -22,6 +22,7 @@ from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
+from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
@@ -35,12 +36,22 @@ _ARENA_REGION = 0
 # A write can race with a bulk deletion (an erase). If it finishes within this time after the deletion was issued, it may have
 # started earlier, so its blocks can be treated as deleted too.
 _ERASE_SECONDS = 1.0
+MAX_DISCARDED = 2048
+"""The number of dead blocks that are evicted at once, which takes a few milliseconds."""
 
 
 @lru_cache(maxsize=1024)
 def hash_tenant(namespace: Namespace) -> int:
     """Return the numeric ID of a namespace's tenant. Blocks on disk and requests to erase a tenant are recorded with it."""
     return tenant_of(get_tenant(namespace))
+
+
+def find_certain_time(order: Order, floor: Floor) -> float:
+    """Return the monotonic time up to which every block that was stored in the floor's scope is dead, without a further check."""
+    scope = floor.scope
+    if scope.marker or floor.kept or scope not in order.erased_at:
+        return -math.inf
+    return min(order.erased_at[scope], order.issued_by[scope] + _ERASE_SECONDS)
 
 
 class GatedDisk(Protocol):
@@ -254,13 +265,31 @@ class Gate:
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
         """Evict a KV prefix or a client's byte string from memory if it is stale: overwritten, deleted or erased.
 
-        ``keys`` are the keys of its blocks. Return True if no stale copy remains, or False if its first block is in use and
-        cannot be evicted.
+        ``keys`` are the keys of its blocks. Return True if no stale copy remains, or False if its first block cannot be
+        evicted yet.
         """
         if not keys or not self.is_dead(keys[0], namespace):
             return True
-        self._node.discard(keys[:1])
+        self.discard_first(keys[0], len(keys))
         return not self._node.last_generation.store.count_prefix(keys[:1])
+
+    def discard_first(self, key: BlockKey, num_wanted: int = 0) -> None:
+        """Evict the dead first block of a value or prefix, of which a request wants ``num_wanted`` blocks.
+
+        A prefix may be a system prompt with millions of descendants. The request evicts only some, and the sweep does the rest.
+        """
+        if self.read_version(key) is None:
+            self.discard((key,), MAX_DISCARDED + num_wanted)
+        else:
+            self._node.discard((key,))
+
+    def discard(self, keys: Collection[BlockKey], max_blocks: int = MAX_DISCARDED) -> int:
+        """Evict up to ``max_blocks`` of the dead blocks ``keys`` and their descendants, deepest first, and return how many.
+
+        A block stays while any descendant awaits its turn, so that it keeps hiding them.
+        """
+        deepest = self._node.last_generation.store.ask(lambda pool, _: pool.list_deepest(keys, max_blocks))
+        return self._node.discard(deepest)
 
     def is_erased_since(self, namespace: Namespace, since: float) -> bool:
         """Return whether a namespace was erased after the monotonic time ``since``."""
