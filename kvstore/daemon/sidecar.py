@@ -81,8 +81,8 @@ __all__ = ["Sidecar"]
 log = logging.getLogger(__name__)
 
 _STOP_SECONDS = 0.5
-# The time for writing cached blocks to the disk and object tiers at shutdown. A client or engine that started its own sidecar
-# kills it if stopping takes twice this long, so this leaves time for the rest of the shutdown.
+# At shutdown, the disk and object tiers must show progress in writing cached blocks this often. A client or engine that started
+# its own sidecar kills it after twice this long without progress, which leaves time for the rest of the shutdown.
 _FLUSH_SECONDS = 5.0
 # A gRPC channel to a peer is closed after this long without use. No RPC lasts this long, so none is cut off.
 _IDLE_SECONDS = 600.0
@@ -154,6 +154,8 @@ class Sidecar:
         self._links = LinkService(config)
         self._fallbacks = RdmaFallbacks(config.path, find_expected_ports(config.rdma), SystemClock())
         self._drain: Drain
+        self.is_hurried: Callable[[], bool] = lambda: False
+        """Returns whether a shutdown must not wait any longer for the disk and object tiers."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[CachePool]:
@@ -192,12 +194,17 @@ class Sidecar:
                 if config.directory:
                     self._spawn(partial(connect_ahead, self._directory, self._connector, node.address))
                 yield node
-                await asyncio.gather(*(pool.services.flush(_FLUSH_SECONDS) for pool in self._pools.values()))
+                await asyncio.gather(*(pool.services.flush(_FLUSH_SECONDS, self._extend_flush) for pool in self._pools.values()))
                 await self._ordering.flush()
                 for task in self._tasks:
                     task.cancel()
                 self._tasks.clear()
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
+
+    def _extend_flush(self, progress: str) -> bool:
+        """Report the progress of the tiers at shutdown, and return whether they may go on."""
+        self._progress.report("flush", progress)
+        return not self.is_hurried()
 
     async def _open_rank(self, request: OpenRank, _: rpc.Call) -> RankPools:
         """Serve the OpenRank RPC, with which an engine rank gets its pools for transfers and for the store.
