@@ -23,8 +23,9 @@ import xxhash
 from kvferry.common import logs
 from kvferry.errors import ConfigError
 from kvferry.kvstore.disk.dirty_flags import set_flag
-from kvferry.kvstore.disk.formats import list_formats, read_header
+from kvferry.kvstore.disk.formats import list_formats, read_header, shrink_file
 from kvferry.kvstore.disk.headers import repair_header, seal_header
+from kvferry.kvstore.disk.heartbeat import PIECE_BYTES, beat
 from kvferry.kvstore.disk.records import (
     DESCRIPTION_BYTES,
     NO_RECORD,
@@ -249,7 +250,7 @@ class DiskFiles:
             if found:
                 log.warning("discarding the disk cache, which does not match the attached engine: %s", logs.shown(why=why))
             os.ftruncate(self._index, 0)
-            os.ftruncate(self._content, 0)
+            shrink_file(self._content, 0)
         elif found != stored:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size = self.slots * self.slot_bytes
@@ -259,7 +260,7 @@ class DiskFiles:
         # cut off valid blocks when it truncates the files.
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))
         _reserve(self._content, size)
-        os.ftruncate(self._content, size)
+        shrink_file(self._content, size)
         _reserve(self._index, index_size)
         write_all(self._index, seal_header(header), 0)
 
@@ -341,8 +342,9 @@ def _reserve(fd: int, size: int, start: int = 0) -> None:
     free = stats.f_bavail * stats.f_frsize
     if size - allocated > free:
         raise OSError(errno.ENOSPC, f"the disk tier needs {size} bytes, but only {allocated + free} are available")
-    if size:
-        os.posix_fallocate(fd, start, size - start)
+    for offset in range(start, size, PIECE_BYTES):
+        os.posix_fallocate(fd, offset, min(PIECE_BYTES, size - offset))
+        beat()
 
 
 def _coalesce(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, int]]:
