@@ -15,6 +15,11 @@ _ID_BITS = 32
 _MAX_SCANNED_BATCHES = 64
 
 
+def get_journal_position(cursor: int) -> int:
+    """Return how far a reader of :func:`read_changes` has read the journal, even if it is partway through a snapshot."""
+    return ~cursor >> _ID_BITS if cursor < -1 else cursor
+
+
 def take_snapshot(table: BlockTable) -> Changes:
     """Return all stored blocks, parents before children."""
     tree = table.tree
