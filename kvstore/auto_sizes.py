@@ -2,8 +2,8 @@
 
 The stores of a host together take half of its memory or drive, in equal parts for each GPU. A part follows from the capacity and
 not from what is free, so sidecars that start at the same time or in any order get the same size without knowing of each other.
-It is smaller if too little is free, as when engines share a GPU. Sidecars in different containers have no common lock, so each
-watches the free memory while it allocates.
+A store stops growing before it has that size if too little is free, or if the stores have their half already, as when engines
+share a GPU. See ``growth``.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from kvferry.errors import MemoryUnavailableError
 from kvferry.kvstore.arena import Arena, create_arena
 from kvferry.kvstore.disk.formats import list_formats
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES
-from kvferry.kvstore.machine_memory import available_memory, free_huge_pages, read_memory_limits
+from kvferry.kvstore.growth import count_room
+from kvferry.kvstore.machine_memory import free_huge_pages, measure_huge_pages, read_limits
 from kvferry.kvstore.numa import NumaNode
 
 log = logging.getLogger(__name__)
 
 # A host whose accelerators cannot be counted is taken for the usual server.
 _ASSUMED_GPUS = 8
+_GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 _UNIT_BYTES = 2 << 20
 _MIN_CHECKS = 512
 # A check allows for the chunks that other threads are reserving, and for small allocations of other processes.
@@ -47,44 +49,43 @@ class Size(NamedTuple):
 def size_store(num_ranks: int, arena_dir: Path | None = None, root: Path = Path("/")) -> Size:
     """Return the memory for each of the ``num_ranks`` ranks of a new store pool. ``root`` contains proc, sys and dev."""
     num_on_host = max(num_ranks, _count_gpus(root))
-    # A container has device files only for its own GPUs. One without any, such as a sidecar's, may serve all of the host's.
-    num_visible = len(list(root.glob("dev/nvidia[0-9]*")))
-    num_in_cgroup = max(num_ranks, num_visible or num_on_host)
-    host_bytes, cgroup_bytes = read_memory_limits(root)
-    available = available_memory(root)
-    spare_bytes = _count_spare_bytes(available.size, cgroup_bytes)
-    bounds = [
-        _share(host_bytes, num_on_host, "the host's memory"),
-        Size(_round_down(spare_bytes // num_ranks), f"its part of what is left of {available.limit}"),
-    ]
-    if cgroup_bytes < host_bytes:
-        bounds.append(_share(cgroup_bytes, num_in_cgroup, "the cgroup's memory limit"))
-    if arena_dir is not None:
-        mount = os.statvfs(arena_dir)
-        if mount.f_bsize > mmap.PAGESIZE:  # Reserved huge pages count neither as available memory nor towards a cgroup's limit.
-            huge = free_huge_pages(root)
-            bounds = [_share(huge.free * huge.page_bytes, num_in_cgroup, "the free huge pages")]
-        if mount.f_blocks:
-            bounds.append(_share(mount.f_blocks * mount.f_frsize, num_in_cgroup, str(arena_dir)))
+    num_in_job = max(num_ranks, _count_job_gpus(num_on_host, root))
+    huge_bytes = measure_huge_pages(root)
+    huge = free_huge_pages(root)
+    num_free_huge = huge.free * huge.page_bytes
+    if arena_dir is not None and _has_huge_pages(arena_dir):
+        # The kernel sets these pages aside when the arena is created, so they must be free now. No cgroup counts them.
+        bounds = [_share(huge_bytes, num_on_host, "the huge pages"), _share(num_free_huge, num_ranks, "the free huge pages")]
+        if (mount := os.statvfs(arena_dir)).f_blocks:
+            bounds.append(_share(mount.f_blocks * mount.f_frsize, num_in_job, str(arena_dir)))
             bounds.append(_share(mount.f_bavail * mount.f_frsize, num_ranks, f"what is left of {arena_dir}"))
-    return min(bounds)
+        return min(bounds)
+    host, *others = read_limits(arena_dir, root)
+    bounds = [_share(limit.total, num_in_job, limit.name) for limit in others]
+    # The store uses huge pages if they cover all of it. Otherwise it has no use for them, and they do not count.
+    size = min([_share(host.total + huge_bytes, num_on_host, host.name), *bounds])
+    if arena_dir is None and size.nbytes * num_ranks <= num_free_huge:
+        return size
+    return min([_share(host.total, num_on_host, host.name), *bounds])
 
 
 def create_store_arena(
     max_bytes: int, arena_dir: Path | None, *, nodes: Sequence[NumaNode], on_progress: Callable[[int], None]
 ) -> Arena:
-    """Reserve a store of automatic size, and start again with half as much whenever other processes have taken its room.
+    """Reserve all of a store of automatic size now, and start again with half as much whenever it lacks the room.
 
-    Raises the errors of ``create_arena``.
+    This is for engines that cannot use a growing store. Raises the errors of ``create_arena``.
     """
-    _, limit_bytes = read_memory_limits()
-    has_huge_pages = arena_dir is not None and os.statvfs(arena_dir).f_bsize > mmap.PAGESIZE
+    huge = free_huge_pages()
+    has_huge_pages = _has_huge_pages(arena_dir) if arena_dir else max_bytes <= huge.free * huge.page_bytes
 
     def check_room(nbytes: int, num_reserved: int) -> None:
         on_progress(num_reserved)
-        spare_bytes = _count_spare_bytes(available_memory().size + num_reserved, limit_bytes)
-        if nbytes > max(_TOLERANCE * spare_bytes, _UNIT_BYTES) and not has_huge_pages:
-            raise OSError(errno.ENOMEM, "other processes are taking the memory")
+        if has_huge_pages:
+            return
+        room = count_room(read_limits(arena_dir), max_bytes, num_reserved, is_auto=True)
+        if nbytes > max(_TOLERANCE * (num_reserved + room.nbytes), _UNIT_BYTES):
+            raise OSError(errno.ENOMEM, room.why)
 
     nbytes = max_bytes
     while True:
@@ -133,9 +134,24 @@ def _round_down(nbytes: int) -> int:
     return max(1, nbytes // _UNIT_BYTES) * _UNIT_BYTES
 
 
-def _count_spare_bytes(free_bytes: int, limit_bytes: int) -> int:
-    """Return how much of the free memory a new store may take: half, but little of the last quarter, which the engines need."""
-    return min(free_bytes // 2, max(free_bytes - limit_bytes // 4, free_bytes // 8))
+def _has_huge_pages(arena_dir: Path) -> bool:
+    return os.statvfs(arena_dir).f_bsize > mmap.PAGESIZE
+
+
+def _count_job_gpus(num_on_host: int, root: Path) -> int:
+    """Count the GPUs whose engines share this process's memory limit."""
+    # A container has device files only for its own GPUs.
+    num_files = len(list(root.glob("dev/nvidia[0-9]*")))
+    if 0 < num_files < num_on_host:
+        return num_files
+    # A batch job sees all device files, and gets its GPUs by name. It may divide those further among its engines.
+    names = next(filter(None, map(os.environ.get, _GPU_VARIABLES)), "")
+    num_named = len([name for name in names.split(",") if name.strip()])
+    num_in_slurm = os.environ.get("SLURM_GPUS_ON_NODE", "")
+    if num_in_slurm.isdecimal():
+        num_named = max(num_named, int(num_in_slurm))
+    # A process without any, such as one in a sidecar's container, may serve all of the host's.
+    return min(num_named, num_on_host) or num_on_host
 
 
 def _count_gpus(root: Path) -> int:

@@ -1,15 +1,23 @@
 """Reports how much memory the host or container has available.
 
-The sidecar checks this before it creates an arena, because exceeding the limit triggers the OOM killer instead of an error.
+The sidecar checks this before it gives an arena memory, because exceeding the limit triggers the OOM killer instead of an error.
 """
 
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
+import os
+import resource
+import sys
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvferry.kvstore.growth import Limit
+
 __all__ = ["Available", "HugePages", "available_memory", "free_huge_pages"]
+
+_CAP_IPC_LOCK = 14
+_MIN_SLACK_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,26 +43,97 @@ def available_memory(root: Path = Path("/")) -> Available:
     """
     bounds = [Available(_read_meminfo(root).get("MemAvailable", 0), "the machine's available memory")]
     for directory, maximum, usage in _cgroup_files(root):
-        found = _read_headroom(directory, maximum, usage)
+        found = _read_cgroup(directory, maximum, usage)
         if found is not None:
-            bounds.append(Available(found, f"the memory cgroup {directory}"))
+            bounds.append(Available(found.free, f"the memory cgroup {directory}"))
     return min(bounds, key=lambda bound: bound.size)
 
 
-def read_memory_limits(root: Path = Path("/")) -> tuple[int, int]:
-    """Return the host's memory in bytes, and how much of it the enclosing cgroups allow."""
-    host_bytes = _read_meminfo(root).get("MemTotal", 0)
-    limits = [host_bytes]
-    for directory, maximum, _ in _cgroup_files(root):
-        with contextlib.suppress(OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
-            limits.append(int((directory / maximum).read_text()))
-    return host_bytes, min(limits)
+def read_limits(arena_dir: Path | None = None, root: Path = Path("/")) -> list[Limit]:
+    """Return the bounds on an arena of normal pages. The host's is first, and the mount's is last if there is one."""
+    limits = [_read_host_limit(root), *_read_cgroup_limits(root), *_read_process_limit(root)]
+    num_in_files = _measure_shm_files(arena_dir, root)
+    for index, limit in enumerate(limits):
+        # Leave room for the process's own small allocations, and for page tables.
+        slack = max(min(_MIN_SLACK_BYTES, limit.total // 16), limit.total // 1024)
+        limits[index] = replace(limit, free=max(0, limit.free - slack), stored=max(0, limit.stored - num_in_files))
+    if arena_dir is not None and (mount := os.statvfs(arena_dir)).f_blocks:  # A mount without size= reports no blocks.
+        total = mount.f_blocks * mount.f_frsize
+        free = mount.f_bavail * mount.f_frsize
+        limits.append(Limit(str(arena_dir), total, free, total - free))
+    return limits
+
+
+def measure_huge_pages(root: Path = Path("/")) -> int:
+    """Return the bytes that the host has set aside as huge pages, whether they are in use or not."""
+    info = _read_meminfo(root)
+    return info.get("Hugetlb", info.get("HugePages_Total", 0) * info.get("Hugepagesize", 0))
+
+
+def count_lockable_bytes(root: Path = Path("/")) -> int:
+    """Return how much more memory this process may register with RDMA devices. Each device's registration counts."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    status = _read_status(root)
+    if limit == resource.RLIM_INFINITY or int(status.get("CapEff", "0"), 16) >> _CAP_IPC_LOCK & 1:
+        return sys.maxsize
+    return max(0, limit - (int(status.get("VmPin", "0")) << 10))
 
 
 def free_huge_pages(root: Path = Path("/")) -> HugePages:
     """Return the free capacity of the default huge page pool, which is 0 if none is configured."""
     info = _read_meminfo(root)
     return HugePages(info.get("Hugepagesize", 0), max(0, info.get("HugePages_Free", 0) - info.get("HugePages_Rsvd", 0)))
+
+
+def _read_host_limit(root: Path) -> Limit:
+    info = _read_meminfo(root)
+    huge_bytes = measure_huge_pages(root)
+    huge = free_huge_pages(root)
+    # Stores may have all huge pages. What they have beyond half of those counts against their half of the other memory.
+    num_excess = max(0, huge_bytes // 2 - huge.free * huge.page_bytes)
+    stored = info.get("Shmem", 0) + num_excess
+    return Limit("the host's memory", info.get("MemTotal", 0) - huge_bytes, info.get("MemAvailable", 0), stored)
+
+
+def _read_cgroup_limits(root: Path) -> list[Limit]:
+    host_bytes = _read_meminfo(root).get("MemTotal", 0)
+    limits = []
+    for directory, maximum, usage in _cgroup_files(root):
+        limit = _read_cgroup(directory, maximum, usage)
+        if limit is not None and limit.total < host_bytes:
+            limits.append(limit)
+    return limits
+
+
+def _read_process_limit(root: Path) -> list[Limit]:
+    """Return the limit of ``ulimit -m``, if there is one. Linux does not enforce it, but batch systems do."""
+    total, _ = resource.getrlimit(resource.RLIMIT_RSS)
+    if total == resource.RLIM_INFINITY:
+        return []
+    status = _read_status(root)
+    used = int(status.get("VmRSS", "0")) << 10
+    stored = int(status.get("RssShmem", "0")) << 10
+    return [Limit("the process's memory limit (ulimit -m)", total, total - used, stored)]
+
+
+def _measure_shm_files(arena_dir: Path | None, root: Path) -> int:
+    """Return the shared memory that is known to be no store's: the files in /dev/shm, unless arenas are there too."""
+    shm = root / "dev/shm"
+    with contextlib.suppress(OSError):
+        if shm.is_mount() and (arena_dir is None or arena_dir.stat().st_dev != shm.stat().st_dev):
+            mount = os.statvfs(shm)
+            return (mount.f_blocks - mount.f_bfree) * mount.f_frsize
+    return 0
+
+
+def _read_status(root: Path) -> dict[str, str]:
+    """Return the first word of each field in /proc/self/status."""
+    fields = {}
+    with contextlib.suppress(OSError):
+        for line in (root / "proc/self/status").read_text().splitlines():
+            name, _, rest = line.partition(":")
+            fields[name] = rest.strip().partition(" ")[0]
+    return fields
 
 
 def _read_meminfo(root: Path) -> dict[str, int]:
@@ -89,8 +168,8 @@ def _ancestors(mount: Path, path: str) -> list[Path]:
     return [inner, *(parent for parent in inner.parents if parent.is_relative_to(mount))]
 
 
-def _read_headroom(directory: Path, maximum: str, usage: str) -> int | None:
-    """Return a cgroup's headroom in bytes, counting reclaimable page cache as free, or None if it has no limit."""
+def _read_cgroup(directory: Path, maximum: str, usage: str) -> Limit | None:
+    """Return a cgroup's limit, counting reclaimable page cache as free, or None if it has none."""
     try:
         limit = int((directory / maximum).read_text())
         used = int((directory / usage).read_text())
@@ -102,4 +181,5 @@ def _read_headroom(directory: Path, maximum: str, usage: str) -> int | None:
     names = ("inactive_file", "active_file", "slab_reclaimable")
     # In cgroup v1, only the total_* fields include child cgroups.
     reclaimable = sum(int(stat.get(f"total_{name}", stat.get(name, 0))) for name in names)
-    return max(0, limit - max(0, used - reclaimable))
+    free = max(0, limit - max(0, used - reclaimable))
+    return Limit("the cgroup's memory limit", limit, free, int(stat.get("total_shmem", stat.get("shmem", 0))))

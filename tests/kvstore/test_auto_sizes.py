@@ -1,27 +1,30 @@
 """Stores and disk tiers that size themselves, on modelled hosts."""
 
-import contextlib
 import os
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from kvferry import Client
 from kvferry.kvstore.auto_sizes import size_disk, size_store
-from kvferry.kvstore.daemon.pools.memory import PoolMemory
-from kvferry.kvstore.machine_memory import Available
 from tests.workers.conftest import SPEC, Sidecar, random_kv, wait_until
 
 MIB = 1 << 20
 GIB = 1 << 30
 
 
-def make_host(root, total=1024, available=None, num_gpus=8, num_visible=0, limit=None, unit=GIB):
-    files = {"proc/meminfo": f"MemTotal: {total * unit >> 10} kB\nMemAvailable: {(available or total) * unit >> 10} kB"}
+@pytest.fixture(autouse=True)
+def _no_assigned_gpus(monkeypatch):
+    for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "SLURM_GPUS_ON_NODE"):
+        monkeypatch.delenv(name, raising=False)
+
+
+def make_host(root, total=1024, available=None, num_gpus=8, num_visible=0, limit=None, unit=GIB, huge=0, free_huge=0, shared=0):
+    sizes = {"MemTotal": total, "MemAvailable": available or total - huge - shared, "Hugetlb": huge, "Shmem": shared}
+    lines = [f"{name}: {size * unit >> 10} kB" for name, size in sizes.items()]
+    lines += ["Hugepagesize: 2048 kB", f"HugePages_Free: {free_huge * unit >> 21}"]
+    files = {"proc/meminfo": "\n".join(lines)}
     files |= {f"sys/bus/pci/drivers/nvidia/0000:0{gpu}:00.0": "" for gpu in range(num_gpus)}
     files |= {f"dev/nvidia{gpu}": "" for gpu in (*range(num_visible), "ctl")}
     files |= {"proc/self/cgroup": "0::/", "sys/fs/cgroup/memory.max": str(limit * unit) if limit else "max"}
@@ -34,6 +37,7 @@ def make_host(root, total=1024, available=None, num_gpus=8, num_visible=0, limit
 
 def mount(monkeypatch, total_bytes, free_bytes):
     sizes = SimpleNamespace(f_bsize=4096, f_frsize=4096, f_blocks=total_bytes // 4096, f_bavail=free_bytes // 4096)
+    sizes.f_bfree = sizes.f_bavail
     monkeypatch.setattr(os, "statvfs", lambda _: sizes)
 
 
@@ -45,8 +49,9 @@ def mount(monkeypatch, total_bytes, free_bytes):
         ({"available": 1024 - 7 * 64}, 1, 64, "1/16 of the host's memory"),  # the last of eight sidecars
         ({"num_gpus": 2}, 1, 256, "1/4 of the host's memory"),
         ({"num_gpus": 0}, 1, 64, "1/16 of the host's memory"),
-        ({"available": 512}, 8, 32, "what is left"),
-        ({"available": 64}, 4, 2, "what is left"),
+        ({"available": 64, "shared": 512}, 8, 64, "1/16 of the host's memory"),  # an engine still maps the previous store
+        ({"huge": 512, "free_huge": 512}, 8, 64, "1/16 of the host's memory"),
+        ({"huge": 256, "free_huge": 256}, 8, 48, "1/16 of the host's memory"),  # too few huge pages are of no use
         ({"limit": 64, "num_visible": 2}, 1, 16, "1/4 of the cgroup's memory limit"),
         ({"limit": 64}, 1, 4, "1/16 of the cgroup's memory limit"),
     ],
@@ -57,57 +62,32 @@ def test_rank_gets_the_share_of_its_gpu(tmp_path, host, num_ranks, gibibytes, wh
     assert why in size.why
 
 
-def test_stores_of_seven_engines_on_one_gpu_leave_memory_free(tmp_path):
-    free = 1024
-    for _ in range(7):
-        free -= size_store(1, root=make_host(tmp_path, available=free, num_gpus=1)).nbytes // GIB
-    assert free > 128
+@pytest.mark.parametrize(
+    ("environment", "num_visible", "mebibytes"),
+    [
+        ({}, 1, 64),
+        ({"CUDA_VISIBLE_DEVICES": "3"}, 8, 64),
+        ({"ROCR_VISIBLE_DEVICES": "3"}, 0, 64),
+        ({"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b,GPU-c,GPU-d"}, 8, 32),
+        ({"CUDA_VISIBLE_DEVICES": "3", "SLURM_GPUS_ON_NODE": "4"}, 8, 32),  # one of the job's four engines
+        ({"CUDA_VISIBLE_DEVICES": "3"}, 4, 32),  # one of the container's four engines
+        ({"CUDA_VISIBLE_DEVICES": ""}, 8, 16),
+    ],
+)
+def test_batch_job_gets_as_much_as_a_container_with_its_gpus(tmp_path, monkeypatch, environment, num_visible, mebibytes):
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    root = make_host(tmp_path, limit=256, num_visible=num_visible, unit=MIB)
+    assert size_store(1, root=root).nbytes == mebibytes * MIB
 
 
-def measure_arenas():
-    """Return the bytes that the kernel has allocated to each arena of this process, by inode."""
-    sizes = {}
-    for path in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):
-            status = path.stat()
-            if "kvferry-arena" in str(path.readlink()):
-                sizes[status.st_ino] = status.st_blocks * 512
-    return sizes
-
-
-def test_stores_of_three_engines_that_start_at_once_on_one_gpu_fit_into_the_limit(tmp_path, monkeypatch):
-    limit = 128 * MIB
-    root = make_host(tmp_path / "host", num_gpus=1)
-    together = threading.Barrier(3)
-    readings = []
-
-    def read_available(*_):
-        num_used = sum(nbytes for inode, nbytes in measure_arenas().items() if inode not in earlier)
-        readings.append(limit - num_used)
-        return Available(limit - num_used, "the cgroup")
-
-    def allocate_together(*arguments, **options):
-        together.wait(60)
-        return PoolMemory(*arguments, **options)
-
-    def use_store(sidecar):
-        with Client(SPEC, sidecar.path) as client:
-            client.put([1] * 8, random_kv(8))
-            wait_until(lambda: client.lookup([1] * 8) == 8)
-
-    monkeypatch.setattr("kvferry.kvstore.auto_sizes.available_memory", read_available)
-    monkeypatch.setattr("kvferry.kvstore.auto_sizes.read_memory_limits", lambda *_: (limit, limit))
-    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.size_store", partial(size_store, root=root))
-    with contextlib.ExitStack() as stack, ThreadPoolExecutor(3) as threads:
-        sidecars = []
-        for name in "abc":
-            sidecars.append(Sidecar(tmp_path / name, {"store_bytes": "auto"}))
-            stack.callback(sidecars[-1].stop)
-        earlier = measure_arenas()
-        monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.PoolMemory", allocate_together)
-        list(threads.map(use_store, sidecars))
-        assert limit / 8 < read_available().size < limit * 3 / 4
-    assert min(readings) > 0
+def test_containers_on_hugetlbfs_get_equal_parts_in_any_order(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bsize=2 * MIB, f_blocks=0))
+    free = 512
+    for _ in range(8):
+        size = size_store(1, tmp_path, make_host(tmp_path, num_visible=1, huge=512, free_huge=free))
+        assert size.nbytes == 32 * GIB
+        free -= 32
 
 
 def test_store_fits_into_a_small_dev_shm(tmp_path, monkeypatch):
