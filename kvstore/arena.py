@@ -21,7 +21,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -44,7 +44,7 @@ from kvferry.errors import (
 from kvferry.kvstore import arena_locks
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
-from kvferry.kvstore.populating import choose_node, discard, fill_in_parallel, fill_queues, prefault
+from kvferry.kvstore.populating import choose_node, discard, drop_page_tables, fill_in_parallel, fill_queues, prefault
 
 __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena", "send_arena"]
 
@@ -61,11 +61,15 @@ _DESCRIPTORS = 3
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
 _CHUNK_BYTES = 64 << 20  # Threads allocate the arena in chunks of this size, and each chunk goes to one NUMA node.
 _MAX_BLOCKING_TOUCH_BYTES = 4 << 30
+_MAX_BLOCKING_UNMAP_BYTES = 256 << 20
 # Prefaulting holds the address space's lock, for about a millisecond per MiB of new memory. A process that is serving therefore
 # does this much at a time, which is one transparent huge page.
 _SLICE_BYTES = 2 << 20
 _TOUCH_POLL_SECONDS = 0.05
 _MAX_TOUCH_POLL_SECONDS = 2.0
+# A peer of release 0.7 or earlier faults in all of a fully allocated file when it connects, which outlasts its timeout for a
+# large store. A sparse arena's file therefore ends with a hole, which no transparent huge page can fill.
+_HOLE_BYTES = 4 << 20
 _HINT = "Reduce --pool-bytes"
 
 # This lock makes threads create large arenas one at a time, so that each check of available memory accounts for the others.
@@ -120,7 +124,8 @@ class Arena:
         self._advise_huge_pages()
         if self.is_sparse:
             with suppress(RuntimeError):
-                threading.Thread(target=_touch_backed, args=(weakref.ref(self),), name="kvferry-touch", daemon=True).start()
+                arguments = (weakref.ref(self), self.size)
+                threading.Thread(target=_touch_backed, args=arguments, name="kvferry-touch", daemon=True).start()
             return
         array = self.array
         chunks = range(0, self.size, _CHUNK_BYTES)
@@ -181,6 +186,10 @@ class Arena:
             return
         if self.kind is ArenaKind.ATTACHED:
             arena_locks.unlock(self.fd)
+            # Unmapping holds the address space's lock for as long as it takes to drop all page tables, so drop those in pieces.
+            if self.size > _MAX_BLOCKING_UNMAP_BYTES:
+                with suppress(RuntimeError):
+                    threading.Thread(target=_unmap_gradually, args=(self.array,), name="kvferry-unmap", daemon=True).start()
         if self._sparse_fd >= 0:
             os.close(self._sparse_fd)
             self._sparse_fd = -1
@@ -242,34 +251,49 @@ class Arena:
                 discard(self.array[part.start : part.stop])
 
 
-def _touch_backed(reference: weakref.ref[Arena]) -> None:
+def _touch_backed(reference: weakref.ref[Arena], size: int) -> None:
     """Prefault each range of a sparse arena once it is backed. This ends with the arena, which it does not keep alive."""
-    if (arena := reference()) is None:
-        return
-    pending = _split(range(arena.size), _CHUNK_BYTES)
+    pending = [range(size)]
     seconds = _TOUCH_POLL_SECONDS
-    while arena is not None and arena.fd >= 0 and pending:
-        unbacked = [chunk for chunk in pending if not _touch_chunk(arena, chunk)]
-        seconds = _TOUCH_POLL_SECONDS if len(unbacked) < len(pending) else min(2 * seconds, _MAX_TOUCH_POLL_SECONDS)
+    while pending and (arena := reference()) is not None:
+        unbacked: list[range] = []
+        for offsets in pending:
+            while offsets:
+                try:
+                    hole = arena_locks.find_unbacked(arena.fd, offsets)
+                except (OSError, ValueError):  # The arena is closed.
+                    return
+                if not _touch_range(arena, range(offsets.start, hole.start)):
+                    return
+                unbacked += [hole] if hole else []
+                offsets = range(hole.stop, offsets.stop)  # noqa: PLW2901 - the rest of the range
+        seconds = _TOUCH_POLL_SECONDS if unbacked != pending else min(2 * seconds, _MAX_TOUCH_POLL_SECONDS)
         pending = unbacked
         del arena
         time.sleep(seconds)
-        arena = reference()
 
 
-def _touch_chunk(arena: Arena, chunk: range) -> bool:
-    """Prefault a range and return True, or return False if it is not backed."""
-    if not arena.is_backed(chunk.start, chunk.stop):
-        return False
-    for part in _split(chunk, _SLICE_BYTES):
+def _touch_range(arena: Arena, offsets: range) -> bool:
+    """Prefault a backed range. Return False if the arena is closed or its sidecar exits meanwhile."""
+    for part in _split(offsets, _SLICE_BYTES):
+        if not arena.is_backed(part.start, part.stop):
+            return False
         prefault(arena.array[part.start : part.stop])
     return True
 
 
-def _split(offsets: range, nbytes: int) -> list[range]:
+def _unmap_gradually(memory: npt.NDArray[np.uint8]) -> None:
+    for start in range(0, memory.nbytes, _CHUNK_BYTES):
+        drop_page_tables(memory[start : start + _CHUNK_BYTES])
+
+
+def _split(offsets: range, nbytes: int) -> Iterator[range]:
     """Split a range at the multiples of ``nbytes``."""
-    starts = range(offsets.start - offsets.start % nbytes, offsets.stop, nbytes)
-    return [range(max(start, offsets.start), min(start + nbytes, offsets.stop)) for start in starts]
+    start = offsets.start
+    while start < offsets.stop:
+        stop = min(start - start % nbytes + nbytes, offsets.stop)
+        yield range(start, stop)
+        start = stop
 
 
 _Allocate = Callable[[Arena], None] | None
@@ -475,7 +499,7 @@ def _create_unnamed_file(directory: Path) -> int:
 def _reserve(fd: int, size: int, kind: ArenaKind, allocate: _Allocate) -> Arena:
     """Size, map, preallocate and seal ``fd``. On failure, close it and raise MemoryUnavailableError."""
     try:
-        os.ftruncate(fd, size)
+        os.ftruncate(fd, size + _HOLE_BYTES if kind is ArenaKind.MEMFD and allocate is None else size)
     except OSError as error:
         os.close(fd)
         raise _out_of_memory(size, error.strerror or str(error)) from error

@@ -128,6 +128,16 @@ def is_backed(fd: int, offset: int, nbytes: int) -> bool:
         return False
 
 
+def find_unbacked(fd: int, offsets: range) -> range:
+    """Return the first part of a sparse arena's range that has no memory, or an empty range at its end. Raises OSError."""
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, _SPARSE + 1 + offsets.start, len(offsets), 0)
+    kind, _, start, length, _ = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, query))
+    if kind == fcntl.F_UNLCK:
+        return range(offsets.stop, offsets.stop)
+    first = start - _SPARSE - 1
+    return range(max(first, offsets.start), min(first + length, offsets.stop))
+
+
 def _set_lock(fd: int, kind: int, start: int, length: int) -> None:
     """Lock or unlock a range. A ``length`` of 0 extends it without limit."""
     fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))

@@ -42,6 +42,18 @@ def discard(memory: npt.NDArray[np.uint8]) -> None:
         log.debug("cannot free %d bytes: %s", memory.nbytes, os.strerror(ctypes.get_errno()))
 
 
+def drop_page_tables(memory: npt.NDArray[np.uint8]) -> None:
+    """Unmap the pages of a page-aligned part of a shared mapping. They keep their contents, and are mapped again on use."""
+    if _madvise(memory.ctypes.data, memory.nbytes, mmap.MADV_DONTNEED):
+        log.debug("cannot unmap %d bytes: %s", memory.nbytes, os.strerror(ctypes.get_errno()))
+
+
+def drop_priority() -> None:
+    """Take the sidecar's raised priority from the calling thread, so that the event loop goes first."""
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
+
+
 def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: Sequence[NumaNode] = ()) -> None:
     """Call ``fill`` with each of ``chunks``, on threads that allocate their pages on the NUMA ``nodes``.
 
@@ -79,9 +91,7 @@ def fill_queues(queues: Sequence[deque[T]], fill: Callable[[T], None], nodes: Se
                 errors.append(error)
 
     def run(index: int) -> None:
-        # These threads do not keep the sidecar's raised priority, so that its event loop can still answer health probes.
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
+        drop_priority()
         if node := places[index]:
             prefer_node(node)
         drain(queues[index])

@@ -15,18 +15,23 @@ from pathlib import Path
 from random import SystemRandom
 from typing import NamedTuple
 
+import numpy as np
+
 from kvferry.clock import SystemClock
 from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.config.rdma_settings import RdmaSettings
-from kvferry.errors import ConfigError, KvferryError
+from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.arena import Arena, create_arena
+from kvferry.kvstore.arena import Arena, create_arena, create_sparse_arena
 from kvferry.kvstore.auto_sizes import create_store_arena
 from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.kvstore.daemon.pools.backing import ArenaBacking
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.device_grants import DeviceGrants
+from kvferry.kvstore.daemon.pools.growth import Growth
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.eviction import policy_of
+from kvferry.kvstore.machine_memory import count_lockable_bytes
 from kvferry.kvstore.numa import NumaNode, choose_nodes, list_nodes
 from kvferry.kvstore.progress import Progress
 from kvferry.layout import Layout
@@ -68,11 +73,16 @@ class DeviceMemory(NamedTuple):
 class PoolMemory:
     """Owns a pool's shared memory, the arena.
 
-    Construction and :meth:`grow` zero and pin all of it, so call them off the event loop.
+    Construction and :meth:`grow` zero and pin all of it unless it is sparse, so call them off the event loop.
 
     Args:
         nodes: The NUMA nodes to spread the arena over.
         may_shrink: The first arena may be smaller than ``nbytes``, because that size is automatic.
+        is_sparse: Whether the arena gets its memory in the background. Such an arena is never replaced.
+        count_staging: Returns the bytes of the sidecar's arenas that are not stores.
+
+    Attributes:
+        growth: Gives a sparse arena its memory. None for any other.
     """
 
     def __init__(
@@ -85,6 +95,8 @@ class PoolMemory:
         nodes: tuple[NumaNode, ...] = (),
         *,
         may_shrink: bool = False,
+        is_sparse: bool = False,
+        count_staging: Callable[[], int] = int,
     ) -> None:
         self._config = config
         self._progress = progress or Progress(config.socket_dir)
@@ -94,7 +106,14 @@ class PoolMemory:
         self._steering = Steering()
         self._numbers = GrantNumbers(SystemRandom())
         self._device_numbers = count(1)
-        self._allocate(nbytes, may_shrink=may_shrink)
+        self._backing: ArenaBacking | None = None
+        self.growth: Growth | None = None
+        self._allocate(nbytes, may_shrink=may_shrink, is_sparse=is_sparse)
+        if (arena := self.arena).is_sparse:
+            self._backing = ArenaBacking(
+                arena, config.arena_dir, nodes, lambda: self._regions, self._register_anew, count_staging
+            )
+            self.growth = Growth(config.node, self._backing, arena.size, arena.page_bytes, is_auto=may_shrink)
 
     @property
     def adapters(self) -> Adapters:
@@ -107,6 +126,8 @@ class PoolMemory:
 
     def place(self, pci_address: str) -> bool:
         """Allocate the pool's memory on this GPU's NUMA node from now on, and return whether it must be reallocated."""
+        if self.arena.is_sparse:
+            return False
         self._wanted_nodes = find_nodes(pci_address) or self._wanted_nodes
         return self._needs_new_arena()
 
@@ -144,7 +165,17 @@ class PoolMemory:
         policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
         quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
         store = Store(
-            layout, fingerprint, self._numbers, clock, regions.endpoint, _REGION, settled, config.verify, checks, policy, quotas
+            layout,
+            fingerprint,
+            self._numbers,
+            clock,
+            regions.endpoint,
+            _REGION,
+            settled,
+            config.verify,
+            checks,
+            policy,
+            quotas,
         )
         engine = self._open_engine(node, Identity(address, layout, fingerprint), regions, config.path, checks)
         with contextlib.ExitStack() as stack:
@@ -206,6 +237,8 @@ class PoolMemory:
         grants.settle_all()
 
     def close(self) -> None:
+        if self._backing is not None:
+            self._backing.close()
         self._regions.close()
         self.arena.close()
 
@@ -241,7 +274,7 @@ class PoolMemory:
         # Moving the pool to other NUMA nodes needs new memory, because pages that a NIC has pinned cannot migrate.
         return self.arena.fd < 0 or self._nodes != self._wanted_nodes
 
-    def _allocate(self, nbytes: int, *, may_shrink: bool = False) -> None:
+    def _allocate(self, nbytes: int, *, may_shrink: bool = False, is_sparse: bool = False) -> None:
         config = self._config
         progress = self._progress
         nodes = self._wanted_nodes
@@ -254,18 +287,32 @@ class PoolMemory:
             log.info("placing %s on NUMA node %s", what, ", ".join(str(node.number) for node in nodes))
         with progress.track(self), contextlib.ExitStack() as stack:
             create = create_store_arena if may_shrink else create_arena
-            arena = create(nbytes, config.arena_dir, nodes=nodes, on_progress=report)
+            sparse = _try_sparse(nbytes, config.arena_dir) if is_sparse else None
+            arena = sparse or create(nbytes, config.arena_dir, nodes=nodes, on_progress=report)
             stack.callback(arena.close)
             with progress.watch_thread(self, f"registering {what} for transfers"):
-                regions = _register_with_fallback(config.path, arena, config.rdma)
-            regions.adapters.steering = self._steering
+                self._register(arena)
             stack.pop_all()
         self.arena: Arena = arena
         self._nodes: tuple[NumaNode, ...] = nodes
+
+    def _register(self, arena: Arena) -> None:
+        config = self._config
+        # A sparse arena's registration fails only when it has grown, so count how many devices the locked-memory limit allows.
+        # Each of them pins it up to twice meanwhile.
+        may_fall_back = arena.is_sparse and config.path.paths != (DataPath.RDMA,)
+        max_ports = count_lockable_bytes() // (2 * arena.size) if may_fall_back else None
+        regions = _register_with_fallback(config.path, arena, config.rdma, max_ports)
+        regions.adapters.steering = self._steering
         self._regions: Regions = regions
         self._ports = regions.adapters.ports
         regions.adapters.on_change = self._record_ports
-        self._follow_host(regions)
+        if max_ports is None or max_ports > len(self._ports):
+            self._follow_host(regions)
+
+    def _register_anew(self) -> None:
+        self._regions.close()
+        self._register(self.arena)
 
     def _follow_host(self, regions: Regions) -> None:
         if DataPath.RDMA in self._config.path.paths:
@@ -282,7 +329,16 @@ def find_nodes(pci_address: str, *, is_shared: bool = False) -> tuple[NumaNode, 
     return choose_nodes(list_nodes(), gpu.numa_node if gpu else None, is_shared=is_shared)
 
 
-def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
+def _try_sparse(nbytes: int, arena_dir: Path | None) -> Arena | None:
+    """Create a sparse arena, or return None if the host cannot, as in a sandbox without /proc or file locks."""
+    try:
+        return create_sparse_arena(nbytes, arena_dir)
+    except MemoryUnavailableError as error:
+        log.warning("the store takes all of its memory now, because it cannot grow: %s", error.why)
+        return None
+
+
+def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings, max_ports: int | None = None) -> Regions:
     """Register the pool's memory for transfers, and fall back to transports other than RDMA if no RDMA port is usable.
 
     If ``policy`` allows only RDMA, there is no fallback. A port that is up but unusable then raises KvferryError. If no port is
@@ -290,8 +346,9 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
     """
     # Find the usable RDMA ports by registering a single page, because a trial with the whole pool would pin its memory twice.
     # Only if the real registration then fails, repeat the trial with the whole pool, to find the ports that fit the locked-memory
-    # limit.
-    for sample in (arena.array[: mmap.PAGESIZE], arena.array):
+    # limit. A sparse arena has no page to try.
+    samples = [np.zeros(mmap.PAGESIZE, np.uint8)] if arena.is_sparse else [arena.array[: mmap.PAGESIZE], arena.array]
+    for sample in samples:
         try:
             ports = allowed_ports(policy, sample, settings)
         except KvferryError as error:
@@ -300,12 +357,15 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
             require_software()
             log.warning("waiting for an RDMA port, because --path allows nothing else: %s", error)
             break
+        if max_ports is not None and len(ports) > max_ports:
+            log.warning("the store uses %d of %d RDMA ports, because it exceeds `ulimit -l` on more", max_ports, len(ports))
+            ports = ports[:max_ports]
         if not ports:
             break
         try:
             return _register(ports, arena)
         except KvferryError as error:
-            if sample is arena.array and policy.paths == (DataPath.RDMA,):
+            if sample is samples[-1] and policy.paths == (DataPath.RDMA,):
                 raise
             log.warning("cannot register the arena with the RDMA ports: %s", error)
     return _register((), arena)
@@ -314,6 +374,7 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
 def _register(ports: Sequence[RdmaPort], arena: Arena) -> Regions:
     with contextlib.ExitStack() as stack:
         regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
-        regions.register(arena.array, arena.fd, readable=False)  # Peers get no read access, because all transfers are writes.
+        # Peers get no read access, because all transfers are writes.
+        regions.register(arena.array, arena.fd, readable=False, is_sparse=arena.is_sparse)
         stack.pop_all()
     return regions

@@ -284,7 +284,9 @@ class Machine:
             return PoolGeneration(regions, port.store, engine, port)
 
         adapters = SimpleNamespace(explain=str)
-        return SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), adapters=adapters, close=lambda: None)
+        memory = SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), adapters=adapters, close=lambda: None)
+        memory.growth = None
+        return memory
 
     def _open_memory_socket(self, path, *arguments):
         machine = self

@@ -54,6 +54,7 @@ def slow_host(monkeypatch):
 
     host.wait_for_checks = wait_for_checks
     monkeypatch.setattr(memory, "create_arena", create_slowly)
+    monkeypatch.setattr(memory, "_try_sparse", lambda *_: None)  # As on a host without file locks.
     monkeypatch.setattr(progress, "time", SimpleNamespace(**{**vars(time), "time": Now}))
     yield host
     host.finish.set()
