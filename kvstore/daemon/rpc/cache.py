@@ -455,7 +455,7 @@ class CacheServices:
         """
         order = self._node.order
         version = self._node.gate.read_version(key)
-        self._node.discard((key,))
+        self._node.gate.discard_first(key)
         if version is not None and order.puts.find(key) > max(version.stamp, order.deletes.find(key)):
             raise OverloadedError("the value has been replaced", why="its earlier version is still in use", hint="Retry.")
         return ()

@@ -36,6 +36,7 @@ from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
 from kvferry.kvstore.disk.records import Record, tenant_of
+from kvferry.kvstore.disk.rows import Slots, list_keys
 from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.order.stamps import MIN_STAMP
@@ -129,6 +130,11 @@ class DiskBlocks:
         self._slot_unlocked = asyncio.Event()
         self._updates: deque[Callable[[], None]] = deque()  # The pending writes to the index file, in order.
         self._updating = threading.Lock()
+
+    @property
+    def num_unapplied(self) -> int:
+        """The number of the pool's store and evict events that the index has yet to follow, or 0 while it lists the pool anew."""
+        return self.store.position - self._backlog.position if self._backlog.position >= 0 else 0
 
     def use(self) -> DiskUse:
         """Return the disk's used and total slots, and its counts of written, restored and corrupt blocks."""
@@ -330,13 +336,20 @@ class DiskBlocks:
             await self._sync()
         return num_removed
 
-    async def drop_erased(self, records: Sequence[Record]) -> None:
+    async def drop_erased(self, records: Sequence[Record], slots: Slots | None = None) -> None:
         """Remove the blocks that an erase request covers from the disk. ``records`` are their entries in the disk's index.
 
-        If a block has been cached in memory again since the erase, that new copy is queued for writing to disk.
+        If a block has been cached in memory again since the erase, that new copy is queued for writing to disk. ``slots``
+        has further erased blocks, of which no copy will stay in memory. Those are removed in bulk.
         """
+        if slots is not None:
+            self._unwritten.difference_update(list_keys(self.index.slots.rows[slots]))
+            self.index.forget_all(slots)
+            self._updates.append(partial(self._files.forget_slots, slots))
         self._forget_erased(records)
         await self._update(lambda: None)
+        if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
+            await self._sync()
 
     async def verify_all(self) -> None:
         """Read every block on disk, one batch at a time, and drop those that fail their checksums."""
@@ -569,7 +582,7 @@ class DiskBlocks:
             else:
                 self.index.release(event.key, find_class(event.key))
         obsolete = [record for key in expired | changed if (record := self.index.forget(key)) is not None]
-        obsolete += self.index.forget_from(evicted)
+        obsolete += self.index.forget_from(self._floors.skip_doomed(self.index, evicted) if self._floors else evicted)
         self._backlog.follow(changes, (on_disk - {record.key for record in obsolete}).__contains__)
         if self._backlog.missed >= self._next_loss_warning:
             self._next_loss_warning = 4 * self._backlog.missed
