@@ -272,6 +272,7 @@ class OpenRank:
         store_obstacle: Why the engine cannot use a store, if it cannot.
         pci_address: The address of the rank's GPU, whose NUMA node its pools prefer.
         is_store_block_major: Whether every rank accesses all of the shared store pool, instead of a part of its own.
+        supports_growth: Whether the rank accesses only backed memory, so that its store need not have all of it yet.
     """
 
     kind: str
@@ -287,6 +288,7 @@ class OpenRank:
     store_obstacle: str = ""
     pci_address: str = ""
     is_store_block_major: bool = False
+    supports_growth: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +320,7 @@ class OpenPool:
     """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``.
 
     A store pool can be shared by ``num_ranks`` ranks, which all pass the number of the first rank. With 0, it is not shared.
+    ``supports_growth`` is as in :class:`OpenRank`.
     """
 
     purpose: PoolPurpose
@@ -325,6 +328,7 @@ class OpenPool:
     rank: int
     min_bytes: int = 0
     num_ranks: int = 0
+    supports_growth: bool = False
 
 
 @dataclass(frozen=True, slots=True)

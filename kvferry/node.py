@@ -148,6 +148,7 @@ class NodeInfo:
         loop_error: Which of the sidecar's background loops are failing. Set only on the primary pool.
         stalled_peers: The data or control addresses to which the sidecar's TCP makes no progress. Set only on the primary pool.
         report_error: Why the directory lacks some of the pool's blocks. Set only in announcements.
+        memory_error: Why a store of the sidecar has stopped growing short of its size. Set only on the primary pool.
     """
 
     address: NodeAddress
@@ -166,6 +167,7 @@ class NodeInfo:
     loop_error: str = ""
     stalled_peers: tuple[str, ...] = ()
     report_error: str = ""
+    memory_error: str = ""
 
     @property
     def state(self) -> NodeState:

@@ -945,6 +945,7 @@ class OpenPoolRequest(_message.Message):
     RANK_FIELD_NUMBER: _builtins.int
     MIN_BYTES_FIELD_NUMBER: _builtins.int
     NUM_RANKS_FIELD_NUMBER: _builtins.int
+    SUPPORTS_GROWTH_FIELD_NUMBER: _builtins.int
     purpose: Global___PoolPurpose.ValueType
     local_rank: _builtins.int
     """The client's index among those that share this sidecar."""
@@ -953,6 +954,8 @@ class OpenPoolRequest(_message.Message):
     """The size to which a weights pool grows at the next Attach. Growing empties it."""
     num_ranks: _builtins.int
     """Number of ranks that share this store pool, which gets --store-bytes for each. They all name the first. 0 means 1."""
+    supports_growth: _builtins.bool
+    """The caller accesses only memory that the sidecar has reserved, so the store need not have all of it yet."""
     def __init__(
         self,
         *,
@@ -961,10 +964,11 @@ class OpenPoolRequest(_message.Message):
         rank: _builtins.int = ...,
         min_bytes: _builtins.int = ...,
         num_ranks: _builtins.int = ...,
+        supports_growth: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank", "supports_growth", b"supports_growth"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1262,6 +1266,7 @@ class OpenRankRequest(_message.Message):
     STORE_OBSTACLE_FIELD_NUMBER: _builtins.int
     PCI_ADDRESS_FIELD_NUMBER: _builtins.int
     IS_STORE_BLOCK_MAJOR_FIELD_NUMBER: _builtins.int
+    SUPPORTS_GROWTH_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -1284,6 +1289,8 @@ class OpenRankRequest(_message.Message):
     """The address of the rank's GPU, such as 0000:1b:00.0. The rank's pools prefer the memory of its NUMA node."""
     is_store_block_major: _builtins.bool
     """Every rank accesses all of the shared store pool, as with MLA, instead of a part of its own."""
+    supports_growth: _builtins.bool
+    """The caller accesses only memory that the sidecar has reserved, so the store need not have all of it yet."""
     def __init__(
         self,
         *,
@@ -1300,10 +1307,11 @@ class OpenRankRequest(_message.Message):
         store_obstacle: _builtins.str = ...,
         pci_address: _builtins.str = ...,
         is_store_block_major: _builtins.bool = ...,
+        supports_growth: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "supports_growth", b"supports_growth", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -387,6 +387,7 @@ class NodeInfo(_message.Message):
     LOOP_ERROR_FIELD_NUMBER: _builtins.int
     STALLED_PEERS_FIELD_NUMBER: _builtins.int
     REPORT_ERROR_FIELD_NUMBER: _builtins.int
+    MEMORY_ERROR_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
     """The node rejects new work, finishes the work in flight, and then exits."""
@@ -408,6 +409,8 @@ class NodeInfo(_message.Message):
     """Which of the sidecar's background loops are failing. Set only on the primary pool."""
     report_error: _builtins.str
     """Why the directory lacks some of the pool's blocks. Set only in announcements."""
+    memory_error: _builtins.str
+    """Why a store of the sidecar has stopped growing short of its size. Set only on the primary pool."""
     @_builtins.property
     def address(self) -> Global___NodeAddress: ...
     @_builtins.property
@@ -441,10 +444,11 @@ class NodeInfo(_message.Message):
         loop_error: _builtins.str = ...,
         stalled_peers: _abc.Iterable[_builtins.str] | None = ...,
         report_error: _builtins.str = ...,
+        memory_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "core_error", b"core_error", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "core_error", b"core_error", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "memory_error", b"memory_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -243,7 +243,12 @@ class Sidecar:
                 rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
                 is_only = bool(request.num_store_ranks) and request.pp_size == 1
                 opened = await self._ensure_store(
-                    store, rank=rank, num_ranks=request.num_store_ranks or 1, nodes=store_nodes, is_only=is_only
+                    store,
+                    rank=rank,
+                    num_ranks=request.num_store_ranks or 1,
+                    nodes=store_nodes,
+                    is_only=is_only,
+                    may_grow=request.supports_growth,
                 )
                 self._shared_stores[PoolId(Purpose.STORE, request.local_rank).name] = store.name
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
@@ -274,7 +279,13 @@ class Sidecar:
             elif config.store_bytes:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
                 with self._refusals.recording(pool_id.name):
-                    pool = await self._ensure_store(pool_id, rank=request.rank, num_ranks=request.num_ranks or 1, nodes=nodes)
+                    pool = await self._ensure_store(
+                        pool_id,
+                        rank=request.rank,
+                        num_ranks=request.num_ranks or 1,
+                        nodes=nodes,
+                        may_grow=request.supports_growth,
+                    )
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
         if not request.num_ranks:
@@ -301,7 +312,7 @@ class Sidecar:
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
     async def _ensure_store(
-        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], is_only: bool = False
+        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], may_grow: bool, is_only: bool = False
     ) -> _Pool:
         """Return the KV store pool that ``num_ranks`` ranks share. If needed, create it with their combined memory and disks.
 
@@ -309,6 +320,9 @@ class Sidecar:
 
         ``num_ranks`` can be too low, because vLLM does not always report how many engines share the sidecar. So that no disk goes
         unused, a sidecar's only store pool (``is_only``) also takes the existing disk directories of higher local ranks.
+
+        Engines of release 0.7 and earlier prefault or pin the whole store. Without ``may_grow``, it therefore has all its memory
+        when this returns.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -321,7 +335,10 @@ class Sidecar:
             disk_dirs += takewhile(Path.is_dir, further)
         is_new = pool_id not in self._pools
         try:
-            pool = await self._ensure_pool(pool_id, config, disk_dirs, nodes)
+            pool = await self._ensure_pool(pool_id, config, disk_dirs, nodes, is_sparse=may_grow)
+            if pool.node.growth is not None and not may_grow:
+                with self._progress.track(pool_id):
+                    await pool.node.growth.complete(lambda _: self._progress.report(pool_id, f"allocating {pool.node.address}"))
         # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
         except MemoryUnavailableError as error:
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
@@ -349,9 +366,12 @@ class Sidecar:
         config: DaemonConfig,
         disk_dirs: Sequence[Path] = (),
         nodes: tuple[NumaNode, ...] = (),
+        *,
+        is_sparse: bool = False,
     ) -> _Pool:
         if pool_id not in self._pools:
-            pool = await self._create_pool(pool_id, replace(config, node=f"{config.node}.{pool_id.name}"), disk_dirs, nodes)
+            named = replace(config, node=f"{config.node}.{pool_id.name}")
+            pool = await self._create_pool(pool_id, named, disk_dirs, nodes, is_sparse=is_sparse)
             if not self._tasks:  # The sidecar began to shut down while the pool's memory was being allocated.
                 raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
             self._spawn(*pool.loops)
@@ -366,13 +386,15 @@ class Sidecar:
         config: DaemonConfig,
         disk_dirs: Sequence[Path] = (),
         nodes: tuple[NumaNode, ...] = (),
+        *,
+        is_sparse: bool = False,
     ) -> _Pool:
         name = pool_id.name
         purpose = pool_id.purpose
         is_primary = purpose is Purpose.PRIMARY
         async with AsyncExitStack() as stack:
             sockets = stack.enter_context(closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
-            memory = stack.enter_context(closing(await self._allocate(config, nodes, purpose)))
+            memory = stack.enter_context(closing(await self._allocate(config, nodes, purpose, is_sparse=is_sparse)))
             memory_socket = stack.enter_context(closing(MemorySocket(sockets.memory, memory.arena)))
 
             def grow(nbytes: int) -> int:
@@ -384,7 +406,7 @@ class Sidecar:
             # A disk or object tier keeps a reference to the pool's memory, so a pool with one cannot grow or move to another NUMA
             # node.
             has_tiers = bool(config.disk_dir or config.object_url)
-            can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
+            can_grow = not (has_tiers or is_sparse) and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
             kind: Callable[..., BasePool] = CachePool if purpose.allocates_blocks else BasePool
             if purpose.caches_kv:
                 kind = partial(kind, order=self._order)
@@ -405,6 +427,7 @@ class Sidecar:
                 control="" if is_primary else rpc.with_route(self._pools[PRIMARY].node.control, name),
                 grow=grow if can_grow else None,
                 place=lambda pci_address: grow if not has_tiers and memory.place(pci_address) else None,
+                growth=memory.growth,
                 annotate=self._annotate_primary if is_primary else partial(replace, sidecar=self._config.node),
                 on_sent=self._count_sent,
                 on_received=self._exporter.count_received,
@@ -422,6 +445,10 @@ class Sidecar:
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if purpose.caches_kv:
                 pool.loops.append(FreeMemory(cast("CachePool", node)).run)
+            if memory.growth is not None:
+                memory.growth.is_attached = lambda: node.session_or_none is not None
+                memory.growth.on_change = self._announce
+                pool.loops.append(memory.growth.run)
             if purpose.hands_off:
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))
@@ -433,16 +460,23 @@ class Sidecar:
             self._stack.push_async_exit(stack.pop_all())
         return pool
 
-    async def _allocate(self, config: DaemonConfig, nodes: tuple[NumaNode, ...], purpose: Purpose) -> PoolMemory:
+    async def _allocate(
+        self, config: DaemonConfig, nodes: tuple[NumaNode, ...], purpose: Purpose, *, is_sparse: bool
+    ) -> PoolMemory:
         rails = self._links.tcp_rails
         may_shrink = purpose is Purpose.STORE and config.store_bytes == AUTO_SIZE
         create = partial(PoolMemory, config, config.pool_bytes, self._fabric, rails, self._progress, nodes, may_shrink=may_shrink)
-        allocation = in_own_thread(create)
+        allocation = in_own_thread(partial(create, is_sparse=is_sparse, count_staging=self._count_staging_bytes))
         try:
             return await asyncio.shield(allocation)
         except asyncio.CancelledError:
             allocation.add_done_callback(lambda _: None if allocation.exception() else allocation.result().close())
             raise
+
+    def _count_staging_bytes(self) -> int:
+        """Return the memory of all pools but the stores. Thread-safe."""
+        pools = self._pools.copy()
+        return sum(pool.node.arena_bytes for pool_id, pool in pools.items() if pool_id.purpose is not Purpose.STORE)
 
     async def _serve_pool(self, pool_id: PoolId, pool: _Pool) -> rpc.Handlers:
         """Serve a pool's Unix sockets, register its DaemonService handlers under its name, and return those handlers."""
@@ -513,7 +547,8 @@ class Sidecar:
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
         info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
         info = replace(info, core_error=explain_missing_core(), loop_error=describe_failures())
-        info = replace(info, stalled_peers=self._stalls.list_stalled())
+        shortages = [pool.node.growth.explain() for pool in self._pools.values() if pool.node.growth is not None]
+        info = replace(info, stalled_peers=self._stalls.list_stalled(), memory_error=next(filter(None, shortages), ""))
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")

@@ -70,6 +70,8 @@ def list_node_warnings(node: NodeInfo) -> list[str]:
         warnings.append(redact(describe_core_error(node)))
     if node.loop_error:
         warnings.append(f"In the sidecar {node.address.node}, {node.loop_error}")
+    if node.memory_error:
+        warnings.append(f"In the sidecar {node.address.node}, {redact(node.memory_error)}")
     if node.rdma_error.startswith(RDMA_REQUIRED):
         warnings.append(f"{node.address.node} cannot transfer KV: {redact(node.rdma_error)}")
     elif node.rdma_error:

@@ -31,6 +31,7 @@ from kvferry.kvstore.daemon.handoff.incoming import IncomingTransfers
 from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers, SendObserver
 from kvferry.kvstore.daemon.membership.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.device_grants import DeviceGrants
+from kvferry.kvstore.daemon.pools.growth import Growth
 from kvferry.kvstore.daemon.pools.lookups import Lookups
 from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
@@ -186,6 +187,7 @@ class BasePool:
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
         place: Takes a GPU's PCI address. If the arena is on another NUMA node, it returns a variant of ``grow`` that allocates on
             the GPU's node.
+        growth: Gives the arena its memory in the background. None if it has all of it.
         min_bytes: The size to which the arena grows if the sidecar, and not the engine, allocates the blocks.
         annotate: Adds sidecar-wide fields to the pool's entry in the cluster's node directory.
         changed: Set when that entry has changed.
@@ -202,6 +204,7 @@ class BasePool:
     control: str = ""
     grow: Callable[[int], int] | None = None
     place: Callable[[str], Callable[[int], int] | None] = lambda pci_address: None
+    growth: Growth | None = None
     min_bytes: int = 0
     annotate: Callable[[NodeInfo], NodeInfo] = lambda info: info
     on_sent: SendObserver = lambda traffic, report, error: None
@@ -473,7 +476,12 @@ class BasePool:
 
             self._pending = in_own_thread(grow_arena)
             await self._finish_pending()
+        if self.growth is not None:
+            self._pending = asyncio.ensure_future(self.growth.prepare(arranged))
+            await self._finish_pending()
         self.generation_or_none = self.new_generation(arranged, worker.fingerprint, self.incoming.notify)
+        if self.growth is not None:
+            self.growth.serve(self.generation_or_none.store)
         self.generation_or_none.store.stored_layout = layout
         self.is_engine_managed = worker.gives_blocks
         self.lookups.serve(self.generation_or_none.store)

@@ -87,9 +87,11 @@ class Store:
         checks: Computes checksums. If given, the router's test requests are fully verified, whatever ``verify`` says.
         policy: The eviction policy.
         quotas: Maximum number of blocks per tenant namespace.
+        num_usable: The number of leading blocks that have memory, if not all do. :meth:`grow` adds more.
 
     Attributes:
         stored_layout: The layout of the blocks on disk and in object storage. Only its axis order can differ from ``layout``.
+        quotas: The limits at the pool's full size. A store that stays smaller lowers those that are percentages.
     """
 
     def __init__(
@@ -105,9 +107,12 @@ class Store:
         checks: Checks | None = None,
         policy: Policy | None = None,
         quotas: Mapping[Namespace, int] = MappingProxyType({}),
+        *,
+        num_usable: int | None = None,
     ) -> None:
         self.layout = layout
         self.stored_layout = layout
+        self.quotas = quotas
         self.fingerprint = fingerprint
         self.weights = fingerprint.digest()
         self._clock = clock
@@ -115,7 +120,8 @@ class Store:
         self._checksum_every = CHECKSUM_EVERY[verify]
         self._checks = checks
         self._lock = threading.Lock()
-        self._pool = BlockPool(layout.blocks, policy, quotas)
+        self._pool = BlockPool(layout.blocks, policy, quotas, num_usable=num_usable)
+        self._num_coming = 0  # The blocks that a growing store is still expected to get.
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self.counted: set[GrantId] = set()
@@ -137,6 +143,21 @@ class Store:
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
+    def grow(self, num_usable: int, *, is_growing: bool) -> None:
+        """Make the first ``num_usable`` blocks usable. ``is_growing`` says whether the others are expected to follow."""
+        with self._lock:
+            self._pool.grow(num_usable)
+            self._num_coming = self.layout.blocks - num_usable if is_growing else 0
+
+    @property
+    def is_growing(self) -> bool:
+        return self._num_coming > 0
+
+    @property
+    def num_usable(self) -> int:
+        """The number of blocks that have memory."""
+        return self._pool.num_usable
+
     # The following methods manage the blocks that the worker holds.
 
     def acquire(
@@ -157,6 +178,7 @@ class Store:
         try:
             with self._lock:
                 now = self._clock.now()
+                self._require_grown(owner, keys, blocks)
                 try:
                     acquired = self._pool.acquire(owner, keys, blocks, None, now, namespace, replaces=replaces)
                 except OutOfBlocksError:
@@ -171,6 +193,7 @@ class Store:
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         with self._lock:
             self._ledger.require_adopted(owner)
+            self._require_grown(owner, (), blocks)
             return self._pool.extend(owner, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
@@ -412,6 +435,7 @@ class Store:
             deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
             keys = request.keys[: request.tokens // self.layout.block_tokens]
             blocks = self.layout.blocks_for(request.tokens)
+            self._require_grown(owner, keys, blocks)
             try:
                 got = self._pool.acquire(owner, keys, blocks, deadline, now, request.namespace, counts=counts)
             except OutOfBlocksError:
@@ -572,9 +596,9 @@ class Store:
 
     @property
     def available(self) -> int:
-        """The number of blocks that can be allocated now."""
+        """The number of blocks that can be allocated now, or as soon as the store has grown."""
         with self._lock:
-            return self._pool.available
+            return self._pool.available + self._num_coming
 
     def counts(self) -> PoolCounts:
         with self._lock:
@@ -589,6 +613,16 @@ class Store:
         with self._lock:
             self._pool.check_invariants()
             self._grants.check_invariants()
+
+    def _require_grown(self, owner: OwnerId, keys: Sequence[BlockKey], num_blocks: int) -> None:
+        """Raise OutOfBlocksError if a growing store lacks the empty blocks for an allocation, so that it need not evict."""
+        if not self._num_coming or num_blocks > self.layout.blocks:
+            return
+        counts = self._pool.counts()
+        num_new = num_blocks - self._pool.count_prefix(keys)
+        if num_new > counts.free - counts.cached:
+            self.num_refusals += 1
+            raise OutOfBlocksError(f"{owner} needs {num_new} free blocks", why="the store is still growing", hint="Retry.")
 
     def _prepare_seal(self, owner: OwnerId) -> bool:
         """Advance the pool's clock, and return whether the blocks of ``owner`` may enter the cache."""
