@@ -37,6 +37,7 @@ from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.pool import BlockPool, idle
+from kvferry.kvstore.pool.leftovers import Leftovers
 from kvferry.layout import Layout
 from kvferry.node import Holding, NodeInfo, NodeStatus, WorkerInfo
 from kvferry.security import get_credentials
@@ -212,6 +213,7 @@ class BasePool:
 
     def __post_init__(self) -> None:
         self.lookups = Lookups(self.clock)
+        self.leftovers = Leftovers()
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
         # A callback that lists the engine's GPU blocks that cannot be reused yet, because a GPU-to-GPU transfer into them has
@@ -463,6 +465,8 @@ class BasePool:
                 where = Where(stage=Stage.ATTACH, peer=str(self.address))
                 hint = "Resume or kill that process."
                 raise PeerUnavailableError("the block pool cannot change its format", where=where, why=why, hint=hint)
+            num_touched = previous.store.ask(lambda pool, _: pool.num_touched)
+            self.leftovers.add(previous.store.layout.blocks if self.is_engine_managed else num_touched)
             self._pending = in_own_thread(previous.close)
             self.generation_or_none = None
         await self._finish_pending()
@@ -483,6 +487,7 @@ class BasePool:
         if self.growth is not None:
             self.growth.serve(self.generation_or_none.store)
         self.generation_or_none.store.stored_layout = layout
+        self.leftovers.change_layout(arranged)
         self.is_engine_managed = worker.gives_blocks
         self.lookups.serve(self.generation_or_none.store)
 

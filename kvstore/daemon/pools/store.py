@@ -138,8 +138,6 @@ class Store:
         Erasing a tenant's data must recognize such copies, because a block that was cached after the erase request can still hold
         data from before it.
         """
-        self.has_leftovers = False
-        """Whether the arena may still have bytes of an earlier generation. The next erase then zeroes all that is not in use."""
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
