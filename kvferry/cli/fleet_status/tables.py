@@ -80,9 +80,9 @@ def _print_traffic(console: Console, traffic: pb.GetTimeSeriesResponse) -> None:
         tail = histogram.find_quantile(0.99)
         if median and tail:
             console.print(f"{name}: median {1e3 * median:,.0f} ms, p99 {1e3 * tail:,.0f} ms")
-    for each in traffic.slow_paths:
-        if each.metric == "exact_routing_fallbacks":  # The others cost time, but no hits.
-            console.print(f"{each.title}: {format_count(each.num_requests, 'request')}, because {each.description or each.cause}")
+    for path in traffic.slow_paths:
+        if path.metric == "exact_routing_fallbacks":  # The others cost time, but no hits.
+            console.print(f"{path.title}: {format_count(path.num_requests, 'request')}, because {path.description or path.cause}")
 
 
 def _print_errors(console: Console, errors: Sequence[pb.ErrorCount]) -> None:
