@@ -11,7 +11,7 @@ import os
 import resource
 import signal
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import cast
 
@@ -60,12 +60,21 @@ def _run_named(config: DaemonConfig) -> int:
 
 
 async def _serve_until_signalled(config: DaemonConfig) -> None:
-    """Serve until a signal arrives, which also aborts an unfinished start."""
+    """Serve until a signal arrives, which also aborts an unfinished start. A second one cuts the saving of blocks short."""
     serving = cast("asyncio.Task[None]", asyncio.current_task())
     stop = asyncio.Event()
     node = None
+    num_signals = 0
+    parent = os.getppid()
+
+    def is_hurried() -> bool:
+        # An engine that has died is about to be restarted, and its new sidecar needs this one's sockets and disks.
+        is_supervised = config.ready_fd is not None or config.die_with_parent
+        return num_signals > 1 or (is_supervised and os.getppid() != parent)
 
     def on_signal() -> None:
+        nonlocal num_signals
+        num_signals += 1
         if node is None and not stop.is_set():
             serving.cancel()
         stop.set()
@@ -73,7 +82,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, on_signal)
     with contextlib.suppress(asyncio.CancelledError):
-        async with serve(config) as node:
+        async with serve(config, is_hurried) as node:
             if config.ready_fd is not None:
                 with contextlib.suppress(OSError):  # Writing to --ready-fd fails if the supervisor has stopped waiting.
                     os.write(config.ready_fd, b"\n")
@@ -84,15 +93,21 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serve(config: DaemonConfig) -> AsyncIterator[CachePool]:
-    """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up."""
+async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[CachePool]:
+    """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up.
+
+    On exit, the disk and object tiers save the blocks that they lack, while they make progress and ``is_hurried()`` is False.
+    """
     config = complete_addresses(config)
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
     security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
     _warn_if_hidden(config)
-    async with contextlib.AsyncExitStack() as stack, Sidecar(_with_defaults(config), stack).running() as node:
-        yield node
+    async with contextlib.AsyncExitStack() as stack:
+        sidecar = Sidecar(_with_defaults(config), stack)
+        sidecar.is_hurried = is_hurried
+        async with sidecar.running() as node:
+            yield node
 
 
 def _require_writable(ready_fd: int) -> None:
