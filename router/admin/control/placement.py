@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 
 from kvferry.control import ListPrompts
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.pool.block_map import DEFAULT_CELLS, MAX_CELLS
+from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
 from kvferry.proto.codec.derive import get_fields
@@ -21,6 +24,7 @@ from kvferry.stored import MapBlocks, StoredPrompt, StoredPrompts, TierMap
 __all__ = ["get_block_map", "list_prefixes"]
 
 _MAX_TOTAL_CELLS = 1 << 16
+_ROWS_PER_SLICE = 2048
 
 
 async def get_block_map(fleet: Fleet, request: pb.GetBlockMapRequest) -> pb.GetBlockMapResponse:
@@ -64,17 +68,35 @@ async def list_prefixes(fleet: Fleet, request: pb.ListPrefixesRequest) -> pb.Lis
     )
     members = [each for each in await fleet.select(request.instance) if each.error or each.stores]
     listed, failures = await fan_out(members, lambda each: fleet.call(each.stores[0], api.LIST_PROMPTS, wanted))
-    rows = sorted((prompt for each in listed.values() for prompt in each.prompts), key=lambda each: _rank(each, order))
     response = pb.ListPrefixesResponse(failures=failures)
-    keys = tuple(take_page(list(dict.fromkeys(each.key for each in rows)), request, response))
-    response.total_size += sum(each.total for each in listed.values()) - len(rows)
+    keys = tuple(take_page(await _merge(listed.values(), order), request, response))
+    response.total_size += sum(each.total - len(each.prompts) for each in listed.values())
     replicas: dict[BlockKey, dict[Member, StoredPrompt]] = {key: {} for key in keys}
-    _add_replicas(replicas, listed)
+    await _add_replicas(replicas, listed)
     if keys and len(listed) > 1:  # Another instance may have a prefix further down its list, or inside a longer one.
         exact = ListPrompts("", len(keys), disk=True, keys=keys)
-        _add_replicas(replicas, (await fan_out(listed, lambda each: fleet.call(each.stores[0], api.LIST_PROMPTS, exact)))[0])
+        found, _ = await fan_out(listed, lambda each: fleet.call(each.stores[0], api.LIST_PROMPTS, exact))
+        await _add_replicas(replicas, found)
     response.prefixes.extend(map(_describe_prefix, replicas.values()))
     return response
+
+
+async def _merge(listings: Iterable[StoredPrompts], order: str) -> list[BlockKey]:
+    """Return the distinct keys of all listings, best first. A hundred instances list many, so other tasks run meanwhile."""
+    rank = partial(_rank, order=order)
+    ranked = []
+    for listing in listings:
+        ranked.append(sorted(listing.prompts, key=rank))
+        await asyncio.sleep(0)
+    seen = create_key_map()
+    keys = []
+    for count, prompt in enumerate(heapq.merge(*ranked, key=rank), 1):
+        if prompt.key not in seen:
+            seen.put(prompt.key)
+            keys.append(prompt.key)
+        if count % _ROWS_PER_SLICE == 0:
+            await asyncio.sleep(0)
+    return keys
 
 
 def _rank(prompt: StoredPrompt, order: str) -> tuple[int, bool, float]:
@@ -82,11 +104,12 @@ def _rank(prompt: StoredPrompt, order: str) -> tuple[int, bool, float]:
     return -score, prompt.on_disk, prompt.idle_seconds or 0.0
 
 
-def _add_replicas(replicas: Mapping[BlockKey, dict[Member, StoredPrompt]], listed: Mapping[Member, StoredPrompts]) -> None:
+async def _add_replicas(replicas: Mapping[BlockKey, dict[Member, StoredPrompt]], listed: Mapping[Member, StoredPrompts]) -> None:
     for member, listing in listed.items():
         for prompt in listing.prompts:
             if prompt.key in replicas:
                 replicas[prompt.key][member] = prompt
+        await asyncio.sleep(0)
 
 
 def _describe_prefix(replicas: Mapping[Member, StoredPrompt]) -> pb.Prefix:

@@ -15,8 +15,11 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.node import NodeStatus
+from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
-from kvferry.router.admin.control.fleet import Fleet, Pool
+from kvferry.router.admin.control import placement
+from kvferry.router.admin.control.fleet import Fleet, Member, Pool
+from kvferry.stored import StoredPrompt, StoredPrompts
 from kvferry.types import OwnerId, PoolCounts
 from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import CALL_SECONDS, Worker, worker_info
@@ -135,6 +138,26 @@ async def test_eviction_of_a_shared_prefix_removes_its_descendants_in_pieces(tmp
         assert await rpc.call(daemon.channel(), api.EVICT_PROMPT, EvictPrompt(SYSTEM.hex()), CALL_SECONDS, "n") == 10
         assert daemon.node.status().pool.cached == 2
     assert max(pieces) <= 4
+
+
+def test_router_merges_the_listings_of_many_instances_in_pieces(monkeypatch):
+    listed = {}
+    for instance in range(100):
+        member = Member(f"n{instance}", ())
+        prompts = [StoredPrompt(key, 1, "", 100 * place + instance, None) for place, key in enumerate(make_chain(instance, 200))]
+        listed[member] = StoredPrompts(tuple(prompts), 1000)
+
+    async def select(_):
+        return []
+
+    async def fan_out(members, _):
+        return {} if members else listed, []
+
+    monkeypatch.setattr(placement, "fan_out", fan_out)
+    response, counts = count_calls(placement.list_prefixes(SimpleNamespace(select=select), pb.ListPrefixesRequest(page_size=3)))
+    assert [each.key for each in response.prefixes] == [make_chain(instance, 1)[0].hex() for instance in range(3)]
+    assert response.total_size == 100_000
+    assert max(counts) < sum(counts) / 5
 
 
 async def test_deadline_of_a_scan_grows_with_the_store(monkeypatch):
