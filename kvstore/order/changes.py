@@ -198,10 +198,13 @@ class ChangeLog:
         return stamps
 
     def _append_all(self, rows: Rows, origin: int) -> None:
-        rows = rows[np.argsort(rows[:, 0] % self.capacity, kind="stable")]
+        """Add changes in the order of their stamps, so that the oldest is forgotten first. Each must have a key of its own."""
+        rows = rows[np.argsort(rows[:, STAMP])]
+        by_bucket = np.argsort(rows[:, 0] % self.capacity, kind="stable")
+        rows = rows[by_bucket]
+        positions = self.end + by_bucket
         buckets = rows[:, 0] % self.capacity
         latest = np.asarray(self._buckets)
-        positions = np.arange(self.end, self.end + len(rows))
         previous = latest[buckets]
         entries = self._entries[previous % self.capacity]
         is_same_value = (previous >= self.start) & (entries[:, :STAMP] == rows[:, :STAMP]).all(axis=1)
@@ -209,11 +212,11 @@ class ChangeLog:
         shares_bucket = buckets[1:] == buckets[:-1]
         previous[1:] = np.where(shares_bucket, positions[:-1], previous[1:])
         slots = positions % self.capacity
-        if positions[-1] > self.capacity:
+        if positions.max() > self.capacity:
             forgotten = self._entries[slots]
             self.horizon = max(self.horizon, int(forgotten[:, STAMP].max()))
             if (is_own := forgotten[:, _ORIGIN] != FROM_PEER).any():
-                self._forget_own(int(positions[is_own][-1]) - self.capacity, int(forgotten[is_own, STAMP].max()))
+                self._forget_own(int(positions[is_own].max()) - self.capacity, int(forgotten[is_own, STAMP].max()))
         self._entries[slots] = np.column_stack((rows, np.full(len(rows), origin), previous))
         is_last = np.append(~shares_bucket, True)
         latest[buckets[is_last]] = positions[is_last]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,6 +31,9 @@ LEASE_KEY = BlockKey(bytes(KEY_BYTES))
 
 That record holds a deadline. Until then, the sidecar may acknowledge a put without first syncing the log to disk.
 """
+
+PIECE_BYTES = 1 << 20
+"""A long log is read and written in pieces of this size, so that a slow drive can be told from one that hangs."""
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -98,7 +101,7 @@ class SavedState:
             "log_id": self.log_id,
             "followed": self.followed,
         }
-        text = json.dumps(fields).encode()
+        text = "".join(json.JSONEncoder().iterencode(fields)).encode()  # json.dumps would hold the GIL throughout.
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
         return line + b"\n" + line  # Store the state twice, so that one flipped bit cannot undo an erase.
 
@@ -154,30 +157,42 @@ def decode_records(data: bytes) -> tuple[Rows, Rows, Rows]:
     return records[indices, :ROW_WORDS], records[indices, ROW_WORDS] & _FLAGS, indices
 
 
-def read_file(path: Path) -> bytes:
-    """Return a file's content, or no bytes if it does not exist. Raises OSError."""
+def read_file(path: Path, on_progress: Callable[[], None]) -> bytes:
+    """Return a file's content, or no bytes if it does not exist. Calls ``on_progress`` between pieces. Raises OSError."""
+    pieces = []
     try:
         with _opened(path, os.O_RDONLY) as fd:
-            return os.pread(fd, os.fstat(fd).st_size, 0)
+            size = os.fstat(fd).st_size
+            for offset in range(0, size or 1, PIECE_BYTES):
+                if offset:
+                    on_progress()
+                pieces.append(os.pread(fd, min(PIECE_BYTES, size - offset), offset))
     except (FileNotFoundError, NotADirectoryError):
         return b""
+    return b"".join(pieces)
 
 
-def write_file(path: Path, data: bytes, offset: int, flags: int = 0) -> None:
-    """Write durably at an offset. Raises OSError."""
+def write_file(path: Path, pieces: Sequence[bytes], offset: int, on_progress: Callable[[], None], flags: int = 0) -> None:
+    """Write durably at an offset. Calls ``on_progress`` whenever a part of a long write is on the drive. Raises OSError."""
     with _opened(path, os.O_RDWR | flags) as fd:
-        left = memoryview(data)
-        while left:
-            num_written = os.pwrite(fd, left, offset)
-            offset += num_written
-            left = left[num_written:]
+        synced = offset
+        for piece in pieces:
+            if offset - synced >= PIECE_BYTES:
+                os.fdatasync(fd)
+                synced = offset
+                on_progress()
+            left = memoryview(piece)
+            while left:
+                num_written = os.pwrite(fd, left, offset)
+                offset += num_written
+                left = left[num_written:]
         os.fdatasync(fd)
 
 
-def replace_file(path: Path, data: bytes) -> None:
+def replace_file(path: Path, pieces: Sequence[bytes], on_progress: Callable[[], None]) -> None:
     """Replace a file atomically and durably. Raises OSError."""
     temporary = path.with_name(f"{path.name}.new")
-    write_file(temporary, data, 0, os.O_CREAT | os.O_TRUNC)
+    write_file(temporary, pieces, 0, on_progress, os.O_CREAT | os.O_TRUNC)
     temporary.replace(path)
     with _opened(path.parent, os.O_RDONLY | os.O_DIRECTORY) as fd:
         os.fsync(fd)

@@ -119,6 +119,9 @@ class Floors:
     def get_cutoff(self, scope: Scope) -> int:
         return self._cutoffs.get(scope, 0)
 
+    def list_with_cutoffs(self) -> list[tuple[Floor, int]]:
+        return list(zip(self._floors.values(), self._cutoffs.values(), strict=True))  # Both have their scopes in one order.
+
     def add(self, floor: Floor, cutoff: int = 0) -> bool:
         """Record the bulk deletion ``floor``, such as of a tenant's data. Return False if it adds nothing to what is known.
 

@@ -226,8 +226,10 @@ class Order:
     def note_watermark(self, log_id: int, mark: Watermark) -> None:
         """Record how far another sidecar's changes have been passed on to this one, and whether any were lost on the way."""
         version = self.watermarks.version
+        lost = self.watermarks.merge(log_id, mark)
+        # One with this sidecar's own ID is from before its restart, or from a sidecar that has loaded the same files.
         if log_id != self.log_id:
-            self._note_lost(log_id, self.watermarks.merge(log_id, mark))
+            self._note_lost(log_id, lost)
         if self.watermarks.version != version:
             self.followed.advance(log_id, (mark.until, mark.until))
             self.notify()

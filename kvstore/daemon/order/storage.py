@@ -15,7 +15,7 @@ import glob
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.disk.closed_formats import redate_records
 from kvferry.kvstore.order import files
-from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Rows
+from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
 from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LEASE_KEY, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
 from kvferry.kvstore.order.gaps import DiskGaps
 from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND
@@ -46,6 +46,7 @@ _CLOCK_SECONDS = 60
 # The sidecar's saved log of clients' puts and deletes is loaded this many records at a time. Each batch blocks the event loop for
 # about 2 ms.
 _MERGE_ROWS = 4096
+_MERGE_ENTRIES = 64  # The same for the floors and the peers' logs in the state file.
 # The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
 # this many of each.
 _RECENT_RECORDS = 1 << 15
@@ -155,6 +156,7 @@ class Storage:
         self._has_searched = disk_dir is None
         self._num_merging = 0
         self._merging = asyncio.Lock()
+        self._num_pieces = 0  # The pieces of long files that have been read, merged or written.
         self._is_loaded = False
         self._earlier_lease_end = 0
         # From this timestamp on, all puts and deletes of the previous sidecar process are known, even if it crashed. They are in
@@ -291,11 +293,19 @@ class Storage:
             order.lease.closed = end
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while not condition():
-                    self._progress.clear()
-                    await self._progress.wait()
+        """Wait until ``condition`` holds, or until ``seconds`` pass in which the work on long files does not advance."""
+        while not condition():
+            num_pieces = self._num_pieces
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while not condition():
+                        self._progress.clear()
+                        await self._progress.wait()
+            if self._num_pieces == num_pieces and not self._merging.locked():
+                return
+
+    def _count_piece(self) -> None:
+        self._num_pieces += 1
 
     def _ensure_copy(self, directory: Path) -> _Copy:
         if directory not in self._copies:
@@ -343,10 +353,13 @@ class Storage:
                 await wait_for_event(copy.urgent, _RETRY_SECONDS if has_failed else _BATCH_SECONDS)
 
     async def _read(self, copy: _Copy) -> None:
-        state, (rows, flags, slots) = await in_own_thread(partial(_read_directory, copy.directory))
-        if state is not None:
-            self._merge_state(state)
+        state, data = await in_own_thread(partial(_read_directory, copy.directory, self._count_piece))
         self._num_merging += 1
+        async with self._merging:
+            if state is not None:
+                await self._merge_state(state)
+            decode = partial(files.decode_records, data)
+            rows, flags, slots = await in_own_thread(decode) if len(data) > files.PIECE_BYTES else decode()
         if copy is self._local and len(rows):
             self.recent.resume(slots)
             if state is None or state.boot_id == self._boot_id:
@@ -365,21 +378,25 @@ class Storage:
             self._take_over_lease()
         self._progress.set()
 
-    def _merge_state(self, state: SavedState) -> None:
+    async def _merge_state(self, state: SavedState) -> None:
         order = self._order
         order.clock.observe(state.stamp + self._measure_age(state))
         order.lost_until = max(order.lost_until, state.lost_until)
         order.lease.closed = max(order.lease.closed, state.closed_lease)
         order.log_id = min(filter(None, (order.log_id, state.log_id)), default=0)
-        for log_id, stamps in state.followed.items():
-            order.followed.advance(log_id, stamps)
         self.peers.update(state.peers)
         for changes, marks in zip(order.logs, state.marks, strict=False):
             changes.merge_marks(marks)
         for name, gaps in state.disk_gaps.items():
             order.disk_gaps.setdefault(name, gaps).merge(gaps)
-        for floor, cutoff in state.floors:
+        for index, (log_id, stamps) in enumerate(state.followed.items(), 1):
+            order.followed.advance(log_id, stamps)
+            if not index % _MERGE_ENTRIES:
+                await asyncio.sleep(0)
+        for index, (floor, cutoff) in enumerate(state.floors, 1):
             order.add_floor(floor, cutoff)
+            if not index % _MERGE_ENTRIES:
+                await asyncio.sleep(0)
 
     def _merge_records(self, rows: Rows, flags: Rows) -> None:
         order = self._order
@@ -429,7 +446,7 @@ class Storage:
             stamp=order.clock.stamp(),
             wall_time=time.time_ns(),
             marks=[each.marks for each in order.logs],
-            floors=[(floor, order.floors.get_cutoff(floor.scope)) for floor in order.floors],
+            floors=order.floors.list_with_cutoffs(),
             peers=dict(self.peers),
             boot_id=self._boot_id,
             uptime=time.monotonic(),
@@ -440,7 +457,7 @@ class Storage:
             log_id=order.log_id,
             followed=dict(order.followed.stamps),
         )
-        await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, state.encode()))
+        await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, [state.encode()], self._count_piece))
         copy.summary = summary
         copy.floors_version = version
 
@@ -461,16 +478,14 @@ class Storage:
             await self._write_state(copy)
 
         def write() -> int:
-            data = files.encode_record(LEASE_KEY, lease_end, 0) if lease_end else b""
+            pieces = [files.encode_record(LEASE_KEY, lease_end, 0)] if lease_end else []
             for changes, start, end in zip(order.logs, copy.ends, ends, strict=True):
-                rows, origins = changes.read(start if offset else 1, end)
-                flags = np.where(origins == FROM_PEER, 0, IS_OWN) | (IS_DELETE if changes is order.deletes else 0)
-                data += files.encode_records(rows, flags)
+                pieces += _encode_changes(changes, start if offset else 1, end, IS_DELETE if changes is order.deletes else 0)
             if offset:
-                files.write_file(copy.directory / LOG_FILE, data, offset)
+                files.write_file(copy.directory / LOG_FILE, pieces, offset, self._count_piece)
             else:
-                files.replace_file(copy.directory / LOG_FILE, data)
-            return offset + len(data)
+                files.replace_file(copy.directory / LOG_FILE, pieces, self._count_piece)
+            return offset + sum(map(len, pieces))
 
         try:
             copy.log_bytes = await in_own_thread(write)
@@ -482,8 +497,17 @@ class Storage:
         order.lease.note_saved(lease_end)
 
 
-def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Rows, Rows]]:
-    data = files.read_file(directory / STATE_FILE)
+def _encode_changes(changes: ChangeLog, start: int, end: int, flags: int) -> Iterator[bytes]:
+    """Yield the records of a log's positions [start, end) in pieces, each of which holds the GIL only briefly."""
+    num_rows = files.PIECE_BYTES // RECORD_BYTES
+    for first in range(max(start, changes.start), end, num_rows):
+        rows, origins = changes.read(first, min(first + num_rows, end))
+        yield files.encode_records(rows, np.where(origins == FROM_PEER, 0, IS_OWN) | flags)
+
+
+def _read_directory(directory: Path, on_progress: Callable[[], None]) -> tuple[SavedState | None, bytes]:
+    """Return the state that is saved in a directory, and the content of its log file."""
+    data = files.read_file(directory / STATE_FILE, on_progress)
     state = SavedState.decode(data)
     if data and state is None:
         log.warning("ignoring a corrupt record of erases: %s", logs.shown(path=directory / STATE_FILE))
@@ -491,7 +515,7 @@ def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Row
         # Ignore a failed write, because the erase records of a read-only drive must still be loaded.
         with contextlib.suppress(OSError):
             redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
-    return state, files.decode_records(files.read_file(directory / LOG_FILE))
+    return state, files.read_file(directory / LOG_FILE, on_progress)
 
 
 def find_directories(base: Path) -> list[Path]:

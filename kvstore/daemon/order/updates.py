@@ -164,7 +164,9 @@ def _read_all(order: Order, positions: Sequence[int], update: OrderUpdate) -> tu
         gaps.append(gap)
     puts, deletes, late = pages
     puts_gap, deletes_gap, late_gap = gaps
-    return replace(update, puts=puts, deletes=deletes, late=late, gaps=(max(puts_gap, late_gap), max(deletes_gap, late_gap))), ends
+    return replace(
+        update, puts=puts, deletes=deletes, late=late, gaps=(max(puts_gap, late_gap), max(deletes_gap, late_gap))
+    ), ends
 
 
 def _widen(gaps: list[int], stamps: Sequence[int]) -> None:
