@@ -26,6 +26,7 @@ from kvferry.common.listen_errors import explain_listen_failure
 from kvferry.common.refusals import Refused
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.node import Refusal
+from kvferry.proto.codec.activity import get_activity
 from kvferry.proto.codec.cancellation import is_caller_cancelled, isolate
 from kvferry.proto.codec.derive import Wire
 from kvferry.proto.codec.errors import from_rpc_error, to_status
@@ -186,7 +187,8 @@ async def call(channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: f
     multi: grpc.aio.UnaryUnaryMultiCallable[Message, bytes] = channel.unary_unary(rpc.path, _serialize)
     try:
         running = multi(rpc.request.write(request), timeout=timeout, **add_trace(_call_options.get(channel, {})))
-        response = await isolate(running)
+        with get_activity(channel):
+            response = await isolate(running)
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
     return _read(rpc.response, response, rpc.method, peer)
@@ -200,8 +202,9 @@ async def stream(
     running = None
     try:
         running = multi(rpc.request.write(request), timeout=timeout, **add_trace(_call_options.get(channel, {})))
-        async for response in isolate(running):
-            yield _read(rpc.response, response, rpc.method, peer)
+        with get_activity(channel):
+            async for response in isolate(running):
+                yield _read(rpc.response, response, rpc.method, peer)
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
     finally:
