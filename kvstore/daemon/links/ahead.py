@@ -42,6 +42,8 @@ _NODES_PER_SECOND = 25
 # ranks change.
 _FIRST_VISIT_SECONDS = 1.0
 _MAX_VISIT_SECONDS = 120.0
+# Once the checks have slowed down to the longest interval, they call a peer only if a link is missing, or after this long.
+_MAX_LOCATE_SECONDS = 3600.0
 _MAX_LINKS_PER_RANK = 256
 # A link with two TCP streams or RDMA ports uses up to this many file descriptors. Links that are opened in advance may together
 # take half of the process's usable descriptors.
@@ -68,13 +70,16 @@ class _Connector(Protocol):
 class _Sidecar:
     """The schedule for connecting to one peer sidecar before a hand-off needs the connection.
 
-    ``nodes`` identifies the peer's pools as the cluster directory lists them. The schedule restarts when they change.
+    ``nodes`` identifies the peer's pools as the cluster directory lists them. The schedule restarts when they change. ``pools`` has
+    its ranks' pools, as it reported them at the time ``located_at``.
     """
 
     nodes: frozenset[object]
     visit_at: float = 0.0
     visit_seconds: float = _FIRST_VISIT_SECONDS
     visit: asyncio.Task[None] | None = None
+    pools: Sequence[RankPool] = ()
+    located_at: float = 0.0
 
 
 @restarting("connecting ahead")
@@ -157,11 +162,15 @@ class _Ahead:
             if time.monotonic() >= sidecar.visit_at and (sidecar.visit is None or sidecar.visit.done()):
                 sidecar.visit_at = time.monotonic() + sidecar.visit_seconds
                 sidecar.visit_seconds = min(2 * sidecar.visit_seconds, _MAX_VISIT_SECONDS)
-                sidecar.visit = asyncio.create_task(self._visit(address))
+                sidecar.visit = asyncio.create_task(self._visit(address, sidecar))
 
-    async def _visit(self, address: str) -> None:
+    async def _visit(self, address: str, sidecar: _Sidecar) -> None:
         try:
-            pools = await self._connector.locate_pools(address)
+            if not self._is_settled(sidecar):
+                sidecar.pools = ()
+                sidecar.pools = await self._connector.locate_pools(address)
+                sidecar.located_at = time.monotonic()
+            pools = sidecar.pools
             if any(sends_to(pool, rank.pool) for pool in pools for rank in self._ranks):
                 self._connector.keep_channel(address)
             for engine, ticket in self._list_links(pools):
@@ -172,6 +181,14 @@ class _Ahead:
             log.info("could not connect ahead of the first hand-off: %s", logs.shown(peer=address, error=error))
         except Exception as error:  # noqa: BLE001 - No task awaits this one.
             report_failure("connecting ahead", error)
+
+    def _is_settled(self, sidecar: _Sidecar) -> bool:
+        """Return whether a peer's pools have long been known and all links to them exist, so that a call would add nothing."""
+        is_recent = time.monotonic() - sidecar.located_at < _MAX_LOCATE_SECONDS
+        if not (sidecar.pools and is_recent and sidecar.visit_seconds == _MAX_VISIT_SECONDS):
+            return False
+        links = self._list_links(sidecar.pools)
+        return all(engine.is_linked(ticket.target) or not self._has_room(engine) for engine, ticket in links)
 
     def _list_links(self, pools: Sequence[RankPool]) -> Iterator[tuple[Engine, Ticket]]:
         for rank in self._ranks:

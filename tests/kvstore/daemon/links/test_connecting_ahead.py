@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +18,7 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.exchange.loans import NO_GRANT
-from kvferry.types import Path, Role
+from kvferry.types import NodeAddress, Path, Role
 from kvferry.workers.handoff.routes import Routes
 from tests.kvstore.daemon.cluster import call, cluster_in, hand_off
 from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
@@ -85,6 +86,27 @@ async def test_first_handoff_uses_connections_opened_in_advance_although_another
         await eventually(is_connected, "connected", 60)
         await hand_off(prefill, decode)
     assert (sorted(links), channels) == ([("p", "d"), ("p.rank1", "d.rank1")], [(p.control, True)])
+
+
+async def test_idle_sidecar_keeps_its_connections_without_calling_each_peer(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    calls = []
+    kept = []
+
+    async def locate_pools(address):
+        calls.append(now)
+        return [make_pool(Role.PREFILL if address.startswith("prefill") else Role.DECODE)]
+
+    monkeypatch.setattr(ahead, "time", clock)
+    visits = ahead._Ahead(SimpleNamespace(locate_pools=locate_pools, keep_channel=lambda address: kept.append((now, address))))
+    ranks = [ahead.LocalRank(make_pool(Role.DECODE), None, None)]
+    names = [f"{role}{number}" for role in ("prefill", "decode") for number in range(10)]
+    listing = [NodeInfo(NodeAddress(name, "1"), f"{name}:1", None, None) for name in names]
+    for now in range(0, 1800, 30):  # noqa: B007 - the clock reads it
+        visits.update(ranks, listing)
+        await asyncio.sleep(0)
+    assert max(calls) < 600
+    assert {address for at, address in kept if at > 1600} == {f"{name}:1" for name in names[:10]}
 
 
 @pytest.mark.slow
