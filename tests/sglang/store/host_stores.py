@@ -216,7 +216,7 @@ def write_released(tree, sidecar):
     sys.path.insert(0, str(tree))
     for model, layout, tp_size in RELEASED[tree.name]:
         with serve(model, layout, tp_size, sidecar.socket_dir) as ranks:
-            is_shared = tree.name in ("4d4d3033", "944557f7", "45f9c3b9", "97bb76ba") or (tree.name, model) == ("fed1a3c", "latent")
+            is_shared = tree.name not in ("7078a28", "fed1a3c") or (tree.name, model) == ("fed1a3c", "latent")
             num_pools = 1 if is_shared else tp_size
             wait_for_disks(num_pools, 0)
             for rank in ranks:
