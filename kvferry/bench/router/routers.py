@@ -35,8 +35,9 @@ __all__ = [
     "start_router",
 ]
 
-# cache_aware routes by prompt, like kvferry. consistent_hash needs clients to name their session in a header.
-_PEER_POLICIES = ("cache_aware", "consistent_hash")
+# cache_aware routes by prompt, like kvferry, and has every possible hit here. sticky_least_loaded is the best of the policies
+# that need clients to name their session in a header.
+_PEER_POLICIES = ("cache_aware", "sticky_least_loaded")
 _START_SECONDS = 60.0
 _MAX_QUOTED = 500
 _CPUCLOCK_SCHED = 2

@@ -93,9 +93,11 @@ class Deployment:
 
     def _build_peer_router(self, port: int, prefill: str, decode: str) -> ProcessSpec:
         if self._config.engine is Engine.VLLM:
-            command = build_peer_command("vllm_router.launch_router", [prefill], [decode], "--vllm-pd-disaggregation")
+            # With one pair there is nothing to choose, and the default policy would have the engines tokenize each prompt again.
+            flags = ["--vllm-pd-disaggregation", "--policy=round_robin"]
+            command = build_peer_command("vllm_router.launch_router", [prefill], [decode], *flags)
         else:
-            flags = "--pd-disaggregation", "--prefill", prefill, str(self._peer_bootstrap_port)
+            flags = ["--pd-disaggregation", "--prefill", prefill, str(self._peer_bootstrap_port)]
             command = build_peer_command("sglang_router.launch_router", [], [decode], *flags)
         return ProcessSpec("router", (*command, f"--port={port}"), "kvferry.bench.turns.peer_router")
 

@@ -5,6 +5,8 @@ import json
 
 import aiohttp
 import pytest
+import zmq.asyncio
+from msgspec import msgpack
 
 from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.live.config import LiveConfig
@@ -13,6 +15,8 @@ from kvferry.cli import main
 from kvferry.sim.inputs import build_cluster
 
 SPEC = build_cluster(LiveConfig(model="llama-3-8b"), 1, 1, 0)
+# What hash_block_tokens of vLLM 0.36 returns with sha256_cbor for 16 of the mock engines' tokens for "text".
+FIRST_VLLM_HASH = "a1a1acf97a949c7296022ff988d023e9b901da54e52bdf8a85454e4d34cb0ce1"
 
 
 async def post(url, path="/v1/completions", **body):
@@ -37,6 +41,22 @@ async def test_all_mock_engines_tokenize_so_that_vllm_router_can_match_prefixes(
             one, other = [(await post(url, "/tokenize", messages=chat))["tokens"] for chat in chats]
             assert one[:50] == other[:50]
             assert one != other
+
+
+async def test_mock_prefill_instance_replays_its_kv_events_with_the_hashes_of_vllm():
+    async with MockCluster(SPEC).serve() as cluster:
+        [(url, publisher)] = cluster.publish_kv_events().items()
+        for num_tokens in (600, 1100):
+            await post(url, prompt="text" * num_tokens, kv_transfer_params={"do_remote_decode": True})
+        with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as socket:
+            socket.connect(publisher.replay_endpoint)
+            await socket.send_multipart((b"", bytes(8)))
+            payloads = [(await socket.recv_multipart())[-1] for _ in range(3)]
+    assert payloads.pop() == b""
+    [first], [second] = (msgpack.decode(payload)[1] for payload in payloads)
+    assert first["block_hashes"][0].hex() == FIRST_VLLM_HASH
+    assert second["parent_block_hash"] == first["block_hashes"][-1]
+    assert len(first["block_hashes"]) == len(second["block_hashes"]) == 512 // 16
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from kvferry.bench.router.live.config import LiveConfig
 from kvferry.bench.router.live.engines import MockCluster
+from kvferry.bench.router.live.kv_events import build_router_flags
 from kvferry.bench.router.routers import RouterProcess, build_own_command, build_peer_command, find_executable, start_router
 from kvferry.sim.baselines import Sglang
 from kvferry.sim.config import Admission, Dispatch
@@ -18,7 +19,7 @@ from kvferry.sim.router import Routing
 __all__ = ["Contender", "list_contenders"]
 
 _PEER_POLICIES = {
-    "vllm-router": ("cache_aware", "round_robin"),
+    "vllm-router": ("kv_aware", "cache_aware", "round_robin"),
     # With disaggregation, cache_aware of sglang-router 0.3.2 places at random, so it also gets a policy that balances load.
     "sglang-router": ("cache_aware", "power_of_two", "round_robin"),
 }
@@ -40,6 +41,8 @@ class Contender:
         decodes = [cluster.urls[name] for name, role in roles.items() if role.decodes]
         if self.executable:
             command = build_peer_command(self.executable, prefills, decodes, *self.flags)
+            if "--policy=kv_aware" in self.flags:
+                command += build_router_flags(cluster.publish_kv_events(), run_dir)
         else:
             command = [*build_own_command(prefills, decodes, run_dir), *self.flags]
         return start_router(self.name, command, run_dir)
@@ -59,13 +62,13 @@ def list_contenders(config: LiveConfig) -> list[Contender]:
         for policy in ("joint", "prefix")
     ]
     tuning = [f"--{name.replace('_', '-')}={value}" for name, value in vars(Sglang()).items()]
-    rules = {"cache_aware": "sglang", "round_robin": "round-robin", "power_of_two": ""}
+    rules = {"cache_aware": "sglang", "round_robin": "round-robin"}
     for name, command, mode, dispatch in (
         ("vllm-router", config.vllm_router, ["--vllm-pd-disaggregation"], Dispatch.SEQUENTIAL),
         ("sglang-router", config.sglang_router, ["launch", "--pd-disaggregation"], Dispatch.SGLANG),
     ):
         if executable := find_executable(name, command):
             for policy in _PEER_POLICIES[name]:
-                routing = route(rules[policy], dispatch=dispatch) if rules[policy] else None
+                routing = route(rules[policy], dispatch=dispatch) if policy in rules else None
                 contenders.append(Contender(f"{name} {policy}", routing, (*mode, f"--policy={policy}", *tuning), executable))
     return contenders

@@ -14,6 +14,7 @@ from aiohttp import web
 from pydantic_core import from_json, to_json
 
 from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, build_announcement, encode_tokens, get_models, listen
+from kvferry.bench.router.live.kv_events import KvEventPublisher
 from kvferry.bench.router.live.realtime import RealTime
 from kvferry.bench.router.workload import MODEL
 from kvferry.common.protocol.batch_size import BATCH_SIZE_HEADER
@@ -49,12 +50,14 @@ class MockCluster:
         self._handoffs: dict[str, Handoff] = {}
         self._receivers: dict[str, str] = {}
         self._sidecar: dict[str, object] = {}  # Its address, as transfer parameters.
+        self._publishers: dict[str, KvEventPublisher] = {}
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[MockCluster]:
         """Listen on free loopback ports."""
         async with AsyncExitStack() as stack:
             stack.callback(self.clock.stop)
+            stack.callback(self._close_publishers)
             for name in self._cluster.engines:
                 self.urls[name] = f"http://{HOST}:{await stack.enter_async_context(listen(self._build_application(name)))}"
             yield self
@@ -78,6 +81,16 @@ class MockCluster:
             yield
         finally:
             await server.stop(0)
+
+    def publish_kv_events(self) -> dict[str, KvEventPublisher]:
+        """Make the prefill instances publish vLLM's KV events from now on, and return their publishers by URL."""
+        for name in self.spec.prefills:
+            self._publishers[name] = KvEventPublisher(self._cluster.engines[name].cache, self.spec.engine.block_tokens)
+        return {self.urls[name]: publisher for name, publisher in self._publishers.items()}
+
+    def _close_publishers(self) -> None:
+        for publisher in self._publishers.values():
+            publisher.close()
 
     def _build_application(self, name: str) -> web.Application:
         application = web.Application(client_max_size=_MAX_BODY_BYTES)
@@ -142,7 +155,10 @@ class MockCluster:
         if room or params.get("do_remote_decode") or params.get("do_remote_prefill"):
             handoff = self._handoffs.setdefault(transfer_id, self._cluster.create_handoff(is_bootstrapped=bool(room)))
             if params.get("do_remote_decode") or name in self.spec.prefills:
-                return await self._prefill(name, request, transfer_id)
+                response = await self._prefill(name, request, transfer_id)
+                if publisher := self._publishers.get(name):
+                    await publisher.publish(request.keys, _tokenize(body))
+                return response
             self._receivers[transfer_id] = name
         with self.clock.synchronize():
             job = self._cluster.decode(name, request, handoff)
@@ -198,8 +214,13 @@ async def _post_tokenize(http: web.Request) -> web.Response:
 
 @lru_cache(maxsize=64)  # vllm-router sends each prompt to every instance.
 def _tokenize_body(body: bytes) -> bytes:
-    text = _get_text(from_json(body)).encode()
-    return encode_tokens((np.frombuffer(text, f"u{TOKEN_CHARS}", len(text) // TOKEN_CHARS) % VOCAB_SIZE).tolist())
+    return encode_tokens(_tokenize(from_json(body)))
+
+
+def _tokenize(body: dict[str, Any]) -> list[int]:
+    text = _get_text(body).encode()
+    token_ids: list[int] = (np.frombuffer(text, f"u{TOKEN_CHARS}", len(text) // TOKEN_CHARS) % VOCAB_SIZE).tolist()
+    return token_ids
 
 
 def _build_result(job: Job, text: str) -> dict[str, Any]:
