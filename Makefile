@@ -122,13 +122,13 @@ else ifneq ($(SYSTEM_PACKAGES),skip)
 endif
 
 test: setup ## run the quick test suite; ARGS goes to pytest
-	$(PYTEST) $(PARALLEL) -m 'not slow' $(ARGS)
+	$(PYTEST) $(PARALLEL) --suite=quick --max-examples=30 $(ARGS)
 
 test-slow: setup ## run the tests that `make test` leaves out
-	$(PYTEST) $(PARALLEL) -m slow $(ARGS)
+	$(PYTEST) $(PARALLEL) --suite=slow $(ARGS)
 
-test-ci: setup ## run both suites at once, without the extended tests and with fewer simulated clusters
-	$(PYTEST) $(PARALLEL) -m 'not extended' --ignore=tests/rdma --simulated-clusters=25 $(ARGS)
+test-ci: setup ## run CI's part of `make test-slow`, without the extended tests and with fewer simulated clusters
+	$(PYTEST) $(PARALLEL) --suite=slow -m 'not extended' --ignore=tests/rdma --simulated-clusters=25 $(ARGS)
 
 test-fallback: setup ## run the data-plane tests on the pure-Python fallback
 	KVFERRY_NATIVE=off KVFERRY_REQUIRE_CORE= $(PYTEST) $(PARALLEL) \
@@ -171,12 +171,14 @@ format: setup ## format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-docs: setup ## regenerate the reference pages in docs/
+docs: setup ## regenerate the reference pages in docs/ and the README's figures
 	$(BIN)/python docs/generate.py
+	$(BIN)/python docs/headline.py
 
-docs-check: setup ## check Markdown links and that the reference pages are up to date
+docs-check: setup ## check Markdown links and that the reference pages and the README's figures are up to date
 	$(BIN)/python scripts/check_links.py
 	$(BIN)/python docs/generate.py --check
+	$(BIN)/python docs/headline.py --check
 
 proto: $(PROTO_READY) ## regenerate the Python modules from proto/*.proto
 	$(PROTO_VENV)/bin/python proto/generate.py

@@ -30,6 +30,7 @@ _MAX_YOUNG_OBJECTS = 10_000
 def pytest_addoption(parser):
     parser.addoption("--far-host", default="", metavar="NAMESPACE=ADDRESS", help="run RDMA peers in this network namespace")
     parser.addoption("--simulated-clusters", type=int, default=300, metavar="N", help="run N seeds of the cluster simulation")
+    parser.addoption("--max-examples", type=int, default=100, metavar="N", help="let Hypothesis draw N examples by default")
     parser.addoption("--router-tls", action="store_true", help="use HTTPS for the test routers and their fake engines")
     parser.addoption("--rewrite", action="store_true", help="regenerate the expected output of the golden scenarios")
 
@@ -43,11 +44,10 @@ def pytest_configure(config):
         https.turn_on_everywhere()
     if config.getoption("randomly_seed", "default") == "default":
         config.option.randomly_seed = _DEFAULT_SEED
-    is_quick_suite = config.getoption("markexpr") == "not slow" and not config.getoption("file_or_dir")
     # Shared machines stall for seconds, so Hypothesis must not judge timing. pytest-timeout catches hangs.
     settings.register_profile(
         "kvferry",
-        max_examples=30 if is_quick_suite else 100,
+        max_examples=config.getoption("--max-examples"),
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
         derandomize=config.getoption("--hypothesis-seed") is None,

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -60,6 +61,8 @@ SLOW_PATHS = (
     "tests/workers/reference/test_engine_lives.py",
     "tests/workers/reference/test_engine_tokens.py",
 )
+# The slow suite also has these files, although their tests are too short to be marked slow.
+LEFT_TO_SLOW_SUITE = tuple(Path(__file__).with_name("left_to_slow_suite.txt").read_text().splitlines()[1:])
 # CI leaves out the slow tests under these paths: benchmarks, long repetitions, and the longest ones about the reference engine.
 EXTENDED_PATHS = (
     "tests/kvferry/bench/",
@@ -103,14 +106,18 @@ _WORKER_IMPORTS = (
 )
 
 
+def pytest_addoption(parser):
+    parser.addoption("--suite", choices=("quick", "slow"), help="run only this suite; each test belongs to exactly one")
+
+
 def pytest_ignore_collect(collection_path, config):
-    """Leave out the separate suites, and the files whose tests would all be deselected as slow.
+    """Leave out the separate suites, and the files that have no test of the quick suite.
 
     pytest does not call this hook for the paths that it is given, or for their parents.
     """
     ignored = _SEPARATE_SUITES
-    if config.getoption("markexpr") == "not slow":
-        ignored += SLOW_PATHS
+    if config.getoption("--suite") == "quick":
+        ignored += SLOW_PATHS + LEFT_TO_SLOW_SUITE
     path = os.path.relpath(collection_path, config.rootpath)
     return path in ignored or f"{path}/" in ignored or None
 
@@ -145,11 +152,19 @@ def pytest_itemcollected(item):
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Start the slow tests of a parallel run first, so that no worker begins one when the others are about to finish."""
+    """Select the suite. Start the slow tests of a parallel run first, so that no worker begins one as the others finish."""
+    if suite := config.getoption("--suite"):
+        config.hook.pytest_deselected(items=[item for item in items if _find_suite(item) != suite])
+        items[:] = [item for item in items if _find_suite(item) == suite]
     result = yield
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: not item.get_closest_marker("slow"))
     return result
+
+
+def _find_suite(item):
+    is_slow = item.get_closest_marker("slow") or item.nodeid.startswith(LEFT_TO_SLOW_SUITE)
+    return "slow" if is_slow else "quick"
 
 
 def _find_group(item):

@@ -13,6 +13,7 @@ STAGES = (
     "packages",
     "setup",
     "collect",
+    "test",
     "test-ci",
     "test-rdma",
     "lint",
@@ -59,7 +60,7 @@ def test_failed_setup_stops_ci(target, stage, tmp_path, pytestconfig):
 
 
 def test_at_most_three_stages_overlap_and_their_output_does_not_interleave(tmp_path, pytestconfig):
-    script = 'case "$*" in fetch-tools | setup | test-ci | *collect*) exit;; esac; '  # These take no lane.
+    script = 'case "$*" in fetch-tools | setup | test\\ * | test-ci | *collect*) exit;; esac; '  # These take no lane.
     script += 'echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
     output = run_ci(pytestconfig.rootpath, tmp_path, script).stdout
     assert max(accumulate(map(int, (tmp_path / "changes").read_text().split()))) <= 3

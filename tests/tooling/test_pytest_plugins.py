@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.suites import EXTENDED_PATHS, SLOW_PATHS, pytest_itemcollected
+from tests.support.suites import EXTENDED_PATHS, LEFT_TO_SLOW_SUITE, SLOW_PATHS, pytest_itemcollected
 
 PASSES = "def test_passes(): pass\n"
 NEEDS_GPU = "def test_gpu(): pytest.skip('needs a GPU')\n"
@@ -36,7 +36,8 @@ def test_pytest_fails_on_a_forbidden_skip_or_if_no_test_ran(source, options, sta
 
 
 def test_paths_listed_as_slow_or_extended_tests_exist(pytestconfig):
-    assert [path for path in SLOW_PATHS + EXTENDED_PATHS if not (pytestconfig.rootpath / path).exists()] == []
+    paths = SLOW_PATHS + LEFT_TO_SLOW_SUITE + EXTENDED_PATHS
+    assert [path for path in paths if not (pytestconfig.rootpath / path).exists()] == []
 
 
 def test_ci_runs_slow_tests_first_but_skips_slow_benchmark_tests(tmp_path, pytestconfig):
@@ -53,6 +54,24 @@ def test_ci_runs_slow_tests_first_but_skips_slow_benchmark_tests(tmp_path, pytes
         ("kvferry", "quick"),
         ("router", "quick"),
     ]
+
+
+def test_each_test_belongs_to_exactly_one_suite(tmp_path, pytestconfig):
+    source = "import pytest\ndef test_short(): pass\n@pytest.mark.slow\ndef test_long(): pass\n"
+    files = {"plain": "tests/test_plain.py", "left": LEFT_TO_SLOW_SUITE[0], "slow": SLOW_PATHS[0]}
+    for name in files.values():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    env = {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    def collect(*options):
+        command = [sys.executable, "-P", "-m", "pytest", "-p", "tests.support.suites", "--collect-only", "-q", *options]
+        return set(re.findall(r"(?m)^\S+::\w+$", subprocess.check_output(command, cwd=tmp_path, env=env, text=True)))
+
+    everything = {f"{name}::{test}" for name in files.values() for test in ("test_short", "test_long")}
+    quick = collect("--suite=quick")
+    assert quick == {f"{files['plain']}::test_short"}
+    assert collect("--suite=slow") == everything - quick
 
 
 @pytest.mark.parametrize(("markers", "expected"), [({}, []), ({"extended": pytest.mark.extended}, [pytest.mark.slow])])

@@ -17,7 +17,8 @@ from kvferry.common.supervisor import describe_failures, restarting, surviving
 from tests.sim.loop import SimLoop
 from tests.support.loops import PlantedError, find_all_loops, find_loops
 
-pytestmark = pytest.mark.usefixtures("supervised")
+# One worker runs these tests, so that it searches the source for loops only once.
+pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("supervisor")]
 
 # These look like background loops, but end with one request, connection or operation, or their caller handles their errors.
 OWNED = {

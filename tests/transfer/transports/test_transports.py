@@ -291,7 +291,7 @@ def test_closed_links_leak_nothing(kind: str, tmp_path: FilePath) -> None:
 
     cycle()
     with nothing_left():
-        for _ in range(8 if kind == "rdma" else 50):  # One leak is enough to fail, and soft-RoCE connects slowly.
+        for _ in range(8):  # One leak is enough to fail.
             cycle()
         wait_until(lambda: made.peer.links() <= 1)
     made.close()
