@@ -68,7 +68,7 @@ from kvferry.kvstore.progress import Progress
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
+from kvferry.proto.codec.channels import Channels, keep_closing_idle
 from kvferry.proto.codec.framed import serve_framed
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.send.rate_limit import RateLimiter
@@ -84,8 +84,8 @@ _STOP_SECONDS = 0.5
 # At shutdown, the disk and object tiers must show progress in writing cached blocks this often. A client or engine that started
 # its own sidecar kills it after twice this long without progress, which leaves time for the rest of the shutdown.
 _FLUSH_SECONDS = 5.0
-# A gRPC channel to a peer is closed after this long without use. No RPC lasts this long, so none is cut off.
-_IDLE_SECONDS = 600.0
+# A gRPC channel to a peer is closed this long after its last call.
+_IDLE_SECONDS = 120.0
 _DEFAULT_ENGINE_PORT = "8000"
 _CLIENT_PURPOSES = {PoolPurpose.STORE: Purpose.STORE, PoolPurpose.WEIGHTS: Purpose.WEIGHTS}
 
@@ -185,7 +185,7 @@ class Sidecar:
             log.info("ready for an engine to attach: %s", fields)
             async with self._group:
                 self._spawn(*primary.loops, self._drain.run, partial(self._links.run, prober), self._fabric.run)
-                self._spawn(self._ordering.run, self._stalls.run)
+                self._spawn(self._ordering.run, self._stalls.run, partial(keep_closing_idle, self._channels, _IDLE_SECONDS / 8))
                 if self._bucket is not None:
                     self._spawn(self._bucket.run)
                 if config.disk_dir:
