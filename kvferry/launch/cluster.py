@@ -24,6 +24,7 @@ from kvferry.common.installation import build_module_command
 from kvferry.common.options import environment_of_children, to_arguments
 from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
+from kvferry.kvstore.progress import extend_wait
 from kvferry.launch.leftovers import end_group, redirect_temp_files
 from kvferry.launch.restart import GiveUp, RestartPolicy
 from kvferry.types import Role
@@ -42,6 +43,7 @@ __all__ = [
 ]
 
 _GRACE_SECONDS = 5.0
+_SAVING_SECONDS = 10.0  # A sidecar that is saving its blocks shows progress twice in this time.
 # Linux limits a Unix socket path to 107 bytes.
 _MAX_RUN_DIR_BYTES = 107 - len("/decode-999/control.sock")
 _TEMP_PREFIX = "kvferry-"
@@ -254,7 +256,7 @@ class Cluster:
     async def stop(self, impatient: asyncio.Event) -> None:
         """Stop all processes with SIGTERM, followed by SIGKILL after a grace period or as soon as ``impatient`` is set.
 
-        Their temporary files and sockets are removed, whichever way they ended.
+        The grace period lasts while a sidecar is saving its blocks. Temporary files and sockets are removed in any case.
         """
         for task in self._supervisors:
             task.cancel()
@@ -264,7 +266,10 @@ class Cluster:
             signal_child(process, signal.SIGTERM)
         ended = asyncio.create_task(_wait_for_all(alive))
         forced = asyncio.create_task(impatient.wait())
-        await asyncio.wait({ended, forced}, timeout=_GRACE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        seconds = _GRACE_SECONDS
+        while seconds and not ended.done() and not forced.done():
+            await asyncio.wait({ended, forced}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            seconds = max((extend_wait(self._run_dir / node, _SAVING_SECONDS) for node in self._list_running_nodes()), default=0)
         forced.cancel()
         for process in alive:
             if process.returncode is None:
@@ -273,6 +278,10 @@ class Cluster:
         await asyncio.gather(*map(self._clean_up, list(self._temp_dirs)))
         for path in self._list_sockets():
             remove_dead_socket(path)
+
+    def _list_running_nodes(self) -> list[str]:
+        running = [name for name, process in self._running.items() if process.returncode is None]
+        return [name.removesuffix("-daemon") for name in running if name.endswith("-daemon")]
 
     def _list_sockets(self) -> Iterator[Path]:
         """Yield the sockets of the directory, of each sidecar and of each engine's events. The user may keep others there."""

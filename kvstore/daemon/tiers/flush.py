@@ -18,11 +18,12 @@ async def flush_tiers(node: CachePool, seconds: float, may_go_on: Callable[[str]
     """Wait until the tiers have all blocks, or have failed. Their background tasks must still be running.
 
     After every ``seconds``, the wait goes on only if the tiers have made progress and ``may_go_on``, which gets a description of
-    that progress, returns True.
+    that progress, returns True. It also gets one when the wait begins.
     """
     flushing = asyncio.gather(*(tier.flush() for tier in (node.disk, node.objects) if tier))
     try:
         progress = _describe_progress(node)
+        may_go_on(progress)
         while (await asyncio.wait([flushing], timeout=seconds))[1]:
             before = progress
             progress = _describe_progress(node)
