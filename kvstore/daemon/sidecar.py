@@ -194,12 +194,20 @@ class Sidecar:
                 if config.directory:
                     self._spawn(partial(connect_ahead, self._directory, self._connector, node.address))
                 yield node
-                await asyncio.gather(*(pool.services.flush(_FLUSH_SECONDS, self._extend_flush) for pool in self._pools.values()))
-                await self._ordering.flush()
+                await self._flush()
                 for task in self._tasks:
                     task.cancel()
                 self._tasks.clear()
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
+
+    async def _flush(self) -> None:
+        """Save the cached blocks that the tiers lack, and the order of puts and deletes."""
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(pool.services.flush(_FLUSH_SECONDS, self._extend_flush)) for pool in self._pools.values()]
+            _, unfinished = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
+            if unfinished:  # A supervisor may kill this process before the tiers have finished.
+                await self._ordering.flush()
+        await self._ordering.flush()
 
     def _extend_flush(self, progress: str) -> bool:
         """Report the progress of the tiers at shutdown, and return whether they may go on."""
