@@ -10,28 +10,39 @@ from typing import TypeVar
 
 import numpy as np
 
+from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
 from kvferry.kvstore.disk.record_table import RecordTable
-from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots
+from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots, has_parent
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once
 from kvferry.kvstore.value_heads import VALUES_MODEL
 
 T = TypeVar("T")
 
-_SLICE = 256  # Removing this many disk records blocks the event loop for a few milliseconds.
+# Removing this many disk records blocks the event loop for a few milliseconds. It takes longer for the first block of a prefix or
+# value, and for a block that stays in memory, so such a block counts as _SLOW_WEIGHT.
+_SLICE = 2048
+_SLOW_WEIGHT = 8
 
 
 class OpenSweep:
     """One pass that removes erased blocks from an open disk tier. It raises OSError if a disk fails. Event loop only."""
 
     def __init__(
-        self, blocks: DiskBlocks, files: StripedFiles, drives: Mapping[Path, Drive], threads: DiskThreads, cutoffs: Cutoffs
+        self,
+        blocks: DiskBlocks,
+        floors: DiskFloors,
+        files: StripedFiles,
+        drives: Mapping[Path, Drive],
+        threads: DiskThreads,
+        cutoffs: Cutoffs,
     ) -> None:
         self._blocks = blocks
+        self._floors = floors
         self._files = files
         self._drives = {directory: drives[directory] for directory in files.directories}
         self._is_whole = len(self._drives) == len(drives)
@@ -61,10 +72,25 @@ class OpenSweep:
     async def _drop_dead(self, tally: Tally) -> None:
         table = self._blocks.index.slots
         slots, turns = await self._run_on_thread(partial(self._find_dead, table, tally))
-        for first in range(0, len(slots), _SLICE):
-            found = zip(slots[first : first + _SLICE].tolist(), turns[first : first + _SLICE].tolist(), strict=True)
-            records = [record for slot, turn in found if (record := table[slot]) and record.turn == turn]
-            await self._blocks.drop_erased(records)
+        while len(slots):
+            num_done = await self._drop_some(slots[:_SLICE], turns[:_SLICE])
+            slots = slots[num_done:]
+            turns = turns[num_done:]
+
+    async def _drop_some(self, slots: Slots, turns: Rows) -> int:
+        """Remove the records of some first ``slots``, if their write times are still ``turns``. Return how many are done."""
+        table = self._blocks.index.slots
+        rows = table.rows[slots]
+        survives = self._floors.select_surviving_copies(rows)
+        weights = np.where(survives | ~has_parent(rows), _SLOW_WEIGHT, 1)
+        num_done = max(1, np.count_nonzero(weights.cumsum() <= _SLICE))
+        is_due = rows[:, TURN] == turns
+        is_due[num_done:] = False
+        records = list(map(table.read, table.select_used(slots[is_due & survives]).tolist()))
+        others = table.select_used(slots[is_due & ~survives])
+        self._floors.note_removals(table.rows, others[has_parent(table.rows[others])])
+        await self._blocks.drop_erased(records, others)
+        return num_done
 
     def _find_dead(self, table: RecordTable, tally: Tally) -> tuple[Slots, Rows]:
         """Return the disk slots whose blocks a bulk deletion covers, and the time at which each slot was written.
@@ -81,7 +107,7 @@ class OpenSweep:
         return slots[is_dead], turns[is_dead]
 
     async def _zero_free_slots(self) -> None:
-        """Zero every free disk slot, because nothing records whether it held an erased block.
+        """Zero the free disk slots that have not been zeroed since their last use, which may have been by an erased block.
 
         A slot that is reused meanwhile is skipped, because the new block overwrites it.
         """
@@ -91,10 +117,13 @@ class OpenSweep:
         async with blocks.pause_writes():
             await blocks.sync()
         for allocated in self._files.scan_allocated():
-            free = table.select_empty(allocated)
-            for batch in np.split(free, range(step, len(free), step)):
+            free = table.select_unzeroed(allocated)
+            for first in range(0, len(free), step):
                 async with blocks.pause_writes():
-                    await self._run_on_thread(partial(self._files.zero, table.select_empty(batch)))
+                    batch = table.select_empty(free[first : first + step])
+                    await self._run_on_thread(partial(self._files.zero, batch))
+                    table.mark_zeroed(batch)
+            await asyncio.sleep(0)
         await self._run_on_thread(self._files.sync_contents)
 
     async def _zero_torn_slots(self) -> None:

@@ -179,5 +179,6 @@ async def wait_for_tier(
             if all(each.problem for each in unfinished):
                 is_done &= not unfinished
                 break
+            on_wait(sum(each.num_left for each in unfinished))
             await asyncio.sleep(_POLL_SECONDS)
     return is_done

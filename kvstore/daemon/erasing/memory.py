@@ -1,10 +1,15 @@
-"""Zeroes a pool's free blocks after an erase. They keep their last contents, which any process that maps the pool can read."""
+"""Zeroes a pool's free blocks after an erase. They keep their last contents, which any process that maps the pool can read.
+
+Only the blocks that have been used since they were last zeroed are written. The others may not even have memory yet.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
@@ -13,6 +18,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.order.floors import Floor
+from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.types import BlockId
@@ -24,6 +30,7 @@ _PAUSE_SECONDS = 0.001  # The pause after zeroing each BATCH_BYTES, which leaves
 _UNHURRIED_START_SECONDS = 5.0
 _UNHURRIED_PAUSE_SECONDS = 0.025
 _POLL_SECONDS = 0.1
+# An erase reports that it waits for held blocks once it has made no progress for this long.
 _PATIENCE_SECONDS = 30.0
 
 
@@ -35,12 +42,14 @@ class FreeMemory:
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
-        self._waiting_since: float | None = None
+        # The number of blocks that the current wait is for, and since when it has been that number.
+        self._waiting: tuple[int, float] | None = None
+        self._num_left = 0
         # The operator-requested erases that were known when the current pass of zeroing began. Comparing with this set shows
         # whether another erase has arrived during the pass.
         self._erases: set[Floor] = set()
         self._checked_version = 0
-        self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle).run
+        self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle, self._add_progress).run
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
         node = self._node
@@ -51,9 +60,8 @@ class FreeMemory:
                 if not store.fingerprint.model.startswith(VALUES_MODEL):
                     return
                 await asyncio.sleep(_UNHURRIED_START_SECONDS)
-            self._waiting_since = node.clock.now()
-            await wait_for_tier(node.order, "memory", cutoffs)
-            self._waiting_since = None
+            await wait_for_tier(node.order, "memory", cutoffs, self._note_wait)
+            self._waiting = None
             # Before zeroing, wait for the disk tier to apply the erase too, because that can free more blocks in memory. Some
             # restored blocks have their tenant recorded only on disk, so it is the disk tier that recognizes them as erased and
             # evicts them from memory.
@@ -62,42 +70,87 @@ class FreeMemory:
             if store is node.store_or_none:
                 return
         # An erase must zero the freed KV in memory, which is not possible while the pool switches to another model or layout. The
-        # switch does not clear those bytes, so raise to make the caller retry.
+        # switch need not clear those bytes, so raise to make the caller retry.
         if store is None and node.last_worker is not None and not node.is_engine_managed:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
     async def _zero_pool(self, store: Store, *, is_awaited: bool) -> None:
-        if store is not self._node.store_or_none:
-            return
-        self._node.last_generation.regions.memory(_ARENA_REGION)[store.layout.pool_bytes :] = 0
-        unsealed = await self._zero_free(store, range(store.layout.blocks), is_awaited=is_awaited)
+        await self._zero_leftovers(store, is_awaited=is_awaited)
+        unsealed = await self._zero_free(store, self._scan_unzeroed(store), is_awaited=is_awaited)
         version = self._node.order.floors.version
-        self._waiting_since = self._node.clock.now()
         # Blocks that a writer has allocated but not cached yet may still contain erased bytes, so poll until each is cached or
-        # can be zeroed. Stop if a new erase arrives, because that starts another pass over all blocks.
+        # can be zeroed. Stop if a new erase arrives, because that starts another pass.
         while unsealed and not (self._has_later_erase() if is_awaited else version != self._node.order.floors.version):
+            self._num_left = len(unsealed)
+            self._note_wait(len(unsealed))
             await asyncio.sleep(_POLL_SECONDS)
-            unsealed = await self._zero_free(store, unsealed, is_awaited=is_awaited)
-        self._waiting_since = None
+            step = count_batch_slots(store.layout.block_bytes)
+            batches = [unsealed[first : first + step] for first in range(0, len(unsealed), step)]
+            unsealed = await self._zero_free(store, batches, is_awaited=is_awaited)
+        self._waiting = None
+        self._num_left = 0
 
-    async def _zero_free(self, store: Store, blocks: Sequence[int], *, is_awaited: bool) -> list[BlockId]:
-        """Zero those of ``blocks`` that are free, and return those that are allocated but not cached yet.
+    async def _zero_leftovers(self, store: Store, *, is_awaited: bool) -> None:
+        """Zero what earlier generations may have written. An allocated block is left to the pool's own record."""
+        leftovers = self._node.leftovers
+        num_usable = store.ask(lambda pool, _: pool.num_usable)
+        await self._zero_free(store, self._scan_first(store, min(leftovers.num_blocks, num_usable)), is_awaited=is_awaited)
+        # The bytes behind the last block have memory only once all blocks do.
+        has_tail = leftovers.has_tail and num_usable == store.layout.blocks
+        start = store.layout.pool_bytes
+        while self._may_continue(store, is_awaited=is_awaited):
+            piece = self._node.last_generation.regions.memory(_ARENA_REGION)[start : start + BATCH_BYTES]
+            if not has_tail or not len(piece):
+                leftovers.clear()
+                return
+            piece[:] = 0
+            start += len(piece)
+            await _pause(len(piece), is_awaited=is_awaited)
+
+    def _scan_first(self, store: Store, num_blocks: int) -> Iterator[Sequence[BlockId]]:
+        step = count_batch_slots(store.layout.block_bytes)
+        for start in range(0, num_blocks, step):
+            self._num_left = num_blocks - start
+            yield cast("Sequence[BlockId]", range(start, min(start + step, num_blocks)))
+
+    def _scan_unzeroed(self, store: Store) -> Iterator[Sequence[BlockId]]:
+        """Yield batches of the blocks that are not stored, but have been allocated since they were last zeroed."""
+        step = count_batch_slots(store.layout.block_bytes)
+
+        def list_next(start: int, pool: BlockPool, _: float) -> list[BlockId]:
+            self._num_left = max(0, pool.num_touched - start)
+            return pool.list_unzeroed(start, step)
+
+        start = 0
+        while blocks := store.ask(partial(list_next, start)):
+            yield blocks
+            start = blocks[-1] + 1
+
+    async def _zero_free(self, store: Store, batches: Iterable[Sequence[BlockId]], *, is_awaited: bool) -> list[BlockId]:
+        """Zero the free blocks of each batch, and return those that are allocated but not cached yet.
 
         The returned blocks may still contain erased data, because their writer may not have overwritten them.
         """
-        step = count_batch_slots(store.layout.block_bytes)
-        zeros = SlotBuffer(store.layout, store.layout.block_bytes, step)
+        block_bytes = store.layout.block_bytes
+        zeros = SlotBuffer(store.layout, block_bytes, count_batch_slots(block_bytes))
+
+        def mark_zeroed(blocks: Sequence[BlockId], pool: BlockPool, _: float) -> None:
+            pool.mark_zeroed(blocks)
+
         unsealed: list[BlockId] = []
-        pause = _PAUSE_SECONDS if is_awaited else _UNHURRIED_PAUSE_SECONDS
-        for first in range(0, len(blocks), step):
-            if store is not self._node.store_or_none or (not is_awaited and self._has_later_erase()):
+        for blocks in batches:
+            if not self._may_continue(store, is_awaited=is_awaited):
                 return []
-            free, held = store.ask(partial(_split_uncached, blocks[first : first + step]))
+            free, held = store.ask(partial(_split_uncached, blocks))
             unsealed += held
             if free:
                 zeros.empty(self._node.last_generation.regions.memory(_ARENA_REGION), free)
-            await asyncio.sleep(pause * len(free) * store.layout.block_bytes / BATCH_BYTES)
+                store.ask(partial(mark_zeroed, free))
+            await _pause(len(free) * block_bytes, is_awaited=is_awaited)
         return unsealed
+
+    def _may_continue(self, store: Store, *, is_awaited: bool) -> bool:
+        return store is self._node.store_or_none and (is_awaited or not self._has_later_erase())
 
     def _list_erases(self) -> set[Floor]:
         return {floor for floor in self._node.order.floors if not floor.scope.marker}
@@ -109,13 +162,28 @@ class FreeMemory:
         self._checked_version = version
         return False
 
+    def _note_wait(self, num_blocks: int) -> None:
+        if self._waiting is None or self._waiting[0] != num_blocks:
+            self._waiting = num_blocks, self._node.clock.now()
+
     def _describe_obstacle(self) -> str:
-        if self._waiting_since is None or self._node.clock.now() - self._waiting_since < _PATIENCE_SECONDS:
+        if self._waiting is None or self._node.clock.now() - self._waiting[1] < _PATIENCE_SECONDS:
             return ""
         return "requests still hold blocks, which are zeroed once released (see `kvferry blocks --held`)"
 
+    def _add_progress(self, _: Floor, report: TierErasure) -> TierErasure:
+        return report if report.is_done else replace(report, num_left=self._num_left)
 
-def _split_uncached(blocks: Sequence[int], pool: BlockPool, _: float) -> tuple[list[BlockId], list[BlockId]]:
-    """Return two lists of the ``blocks`` that are not in the prefix cache: the free ones and the allocated ones."""
+
+async def _pause(nbytes: int, *, is_awaited: bool) -> None:
+    """Leave the event loop to other work after zeroing ``nbytes``."""
+    seconds_per_batch = _PAUSE_SECONDS if is_awaited else _UNHURRIED_PAUSE_SECONDS
+    await asyncio.sleep(seconds_per_batch * nbytes / BATCH_BYTES)
+
+
+def _split_uncached(blocks: Sequence[BlockId], pool: BlockPool, _: float) -> tuple[Sequence[BlockId], list[BlockId]]:
+    """Return those of ``blocks`` that are not in the prefix cache: the free ones, and the allocated ones."""
+    if pool.are_empty(blocks):
+        return blocks, []
     uncached = [block for block in map(pool.slots.__getitem__, blocks) if block.key is None]
     return [block.id for block in uncached if not block.holders], [block.id for block in uncached if block.holders]

@@ -6,23 +6,32 @@ A block is obsolete once a client has overwritten or deleted its key, or a bulk 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import compress
 
 from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
-from kvferry.keys import NO_NAMESPACE, BlockKey
-from kvferry.kvstore.daemon.order.gate import hash_tenant
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.order.gate import MAX_DISCARDED, find_certain_time, hash_tenant
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.key_table import NONE
+from kvferry.kvstore.disk.records import NO_TENANT
+from kvferry.kvstore.disk.rows import TENANT, split_words
 from kvferry.kvstore.order.changes import STAMP, ChangeLog, list_heads
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import TierErasure
+from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.journal import count_max_events
+from kvferry.kvstore.pool.tree import SCAN_BLOCKS
 from kvferry.kvstore.value_heads import VALUES_MODEL, get_marker
 
 _BATCH_SECONDS = 0.1
 _RETRY_SECONDS = 0.5
+_JOURNAL_SECONDS = 1.0  # Evictions take at least this long to fill the pool's journal, which its readers poll more often.
 _SLICE = 256  # Checking this many keys blocks the event loop for a few milliseconds.
 
 
@@ -42,6 +51,7 @@ class Sweeper:
         # Their reported count of erased blocks covers both erases, instead of restarting from 0.
         self._overtaken: set[Scope] = set()
         self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
+        self._num_unscanned = 0  # The blocks ahead of the running scan, less those that its current step has evicted.
         self._order.on_floor.append(self._void_writes)
         self._order.reporters.append(self.report)
 
@@ -63,12 +73,19 @@ class Sweeper:
         if scope.tenant and scope.weights in ("", store.weights):
             num_unattributed = store.ask(lambda pool, _: pool.quotas.blocks(NO_NAMESPACE))
         is_done = self._swept.get(scope) == floor and not self._held and not store.has_void_holds()
-        return TierErasure("memory", is_done, self._num_erased.get(scope, 0), num_unattributed)
+        num_left = 0 if is_done else self._num_unscanned + len(self._held)
+        return TierErasure("memory", is_done, self._num_erased.get(scope, 0), num_unattributed, num_left=num_left)
 
     def _void_writes(self) -> None:
         """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
         if (store := self._node.store_or_none) is not None and not self._node.is_engine_managed:
             store.void_holds(self._node.gate.is_erased_since)
+            store.ask(self._void_duplicates)
+
+    def _void_duplicates(self, pool: BlockPool, _: float) -> None:
+        for owner in pool.owners():
+            if self._node.gate.is_erased_since(pool.namespace_of(owner), pool.held_since(owner)):
+                pool.void(owner)
 
     @essential("the removal of deleted blocks from memory")
     async def _sweep_memory(self) -> None:
@@ -83,12 +100,12 @@ class Sweeper:
             for changes in self._logs:
                 end = changes.end
                 for start in range(max(positions[changes], changes.start), end, _SLICE):
-                    self._discard_dead(self._read_changes(changes, start, end))
+                    await self._discard(partial(self._select_dead, self._read_changes(changes, start, end)))
                     await asyncio.sleep(0)
                 positions[changes] = end
             held = list(self._held)
             for start in range(0, len(held), _SLICE):
-                self._discard_dead(held[start : start + _SLICE])
+                await self._discard(partial(self._select_dead, held[start : start + _SLICE]))
                 await asyncio.sleep(0)
             await asyncio.sleep(_BATCH_SECONDS)
             await wait_for_event(changed, _RETRY_SECONDS if self._held else None)
@@ -99,46 +116,107 @@ class Sweeper:
                 if floor.scope not in self._overtaken:
                     self._num_erased[floor.scope] = 0
                 if (store := self._node.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
-                    await self._apply_floor(store, floor.scope)
+                    await self._apply_floor(store, floor)
                 self._swept[floor.scope] = floor
                 self._overtaken.discard(floor.scope)
                 if self._order.floors.get(floor.scope) != floor:
                     self._overtaken.add(floor.scope)
 
-    async def _apply_floor(self, store: Store, scope: Scope) -> None:
-        def is_covered(key: BlockKey) -> bool:
-            if scope.marker:
-                return get_marker(key) == scope.marker
-            block = store.peek(key)
-            return block is not None and scope.covers(store.weights, hash_tenant(block.namespace))
-
+    async def _apply_floor(self, store: Store, floor: Floor) -> None:
+        scope = floor.scope
         if scope.weights not in ("", store.weights) or (scope.marker and not store.fingerprint.model.startswith(VALUES_MODEL)):
             return
-        for keys in store.ask(lambda pool, _: pool.scan_keys()):
-            if store is not self._node.store_or_none:
-                return
-            for start in range(0, len(keys), _SLICE):
-                self._num_erased[scope] += self._discard_dead(filter(is_covered, keys[start : start + _SLICE]))
-                await asyncio.sleep(0)
+        if scope.tenant is None:
+            await self._scan(store, floor, None)
+            return
+        last = None
+        while tenants := store.ask(partial(_list_tenants, last)):
+            for tenant in tenants:
+                if hash_tenant(tenant) == scope.tenant:
+                    await self._scan(store, floor, tenant)
+            last = tenants[-1]
             await asyncio.sleep(0)
 
-    def _discard_dead(self, keys: Iterable[BlockKey]) -> int:
-        """Discard the blocks under ``keys`` whose data has been replaced, deleted or erased.
+    async def _scan(self, store: Store, floor: Floor, tenant: Namespace | None) -> None:
+        """Discard the blocks of ``tenant``, or of all tenants, that lie below ``floor``. Stop once none can be left."""
 
-        Return their number, including those that cannot be freed yet because they are in use.
-        """
+        def count_left(pool: BlockPool, _: float) -> int:
+            has_blocks = len(pool.stored()) if tenant is None else pool.quotas.blocks(tenant)
+            return pool.num_touched - start if has_blocks else 0
+
+        start = 0
+        while store is self._node.store_or_none and (num_left := store.ask(count_left)) > 0:
+            self._num_unscanned = num_left
+            await self._sweep_range(store, floor, tenant, start)
+            start += SCAN_BLOCKS
+            await asyncio.sleep(0)
+        self._num_unscanned = 0
+
+    async def _sweep_range(self, store: Store, floor: Floor, tenant: Namespace | None, start: int) -> None:
+        """Do one step of :meth:`_scan`. Only the blocks that were stored around or after the erase are checked one by one."""
+        scope = floor.scope
+        certain_time = find_certain_time(self._order, floor)
+
+        def list_certain() -> list[BlockKey]:
+            keys = store.ask(lambda pool, _: pool.list_keys(start, SCAN_BLOCKS, tenant, until=certain_time))
+            return self._skip_named_on_disk(keys) if tenant == NO_NAMESPACE else keys
+
+        await self._discard(list_certain, scope)
+        later = store.ask(lambda pool, _: pool.list_keys(start, SCAN_BLOCKS, tenant, after=certain_time))
+        if scope.marker:
+            later = [key for key in later if get_marker(key) == scope.marker]
+        for first in range(0, len(later), _SLICE):
+            await self._discard(partial(self._select_dead, later[first : first + _SLICE]), scope)
+            await asyncio.sleep(0)
+
+    def _skip_named_on_disk(self, keys: list[BlockKey]) -> list[BlockKey]:
+        """Return ``keys`` without the blocks whose tenant is recorded on the disk."""
+        disk = self._node.disk
+        if disk is None or (index := disk.index()) is None:
+            return keys
+        slots = index.slots.find_all(split_words(keys))
+        return list(compress(keys, (slots == NONE) | (index.slots.rows[slots, TENANT] == NO_TENANT)))
+
+    def _select_dead(self, keys: Iterable[BlockKey]) -> list[BlockKey]:
+        """Return those of ``keys`` whose data has been replaced, deleted or erased."""
         dead = []
         for key in keys:
             self._held.pop(key, None)
             if self._node.gate.is_dead(key):
                 dead.append(key)
-        if not dead:
-            return 0
-        num_discarded = self._node.discard(dead)
-        blocks = self._node.last_generation.store.find(dead)
-        held = [key for key, block in zip(dead, blocks, strict=True) if block is not None]
-        self._held.update(dict.fromkeys(held))
-        return num_discarded + len(held)
+        return dead
+
+    async def _discard(self, list_dead: Callable[[], list[BlockKey]], scope: Scope | None = None) -> None:
+        """Evict dead blocks and their descendants in pieces, and count them for the erase of ``scope``.
+
+        ``list_dead`` is called before each piece, because a key may have been stored again in between. The count includes the
+        blocks that cannot be freed yet because they are in use.
+        """
+        store = self._node.store_or_none
+        is_complete = False
+        while not is_complete and store is not None and store is self._node.store_or_none and (dead := list_dead()):
+            num_discarded = self._node.gate.discard(dead)
+            is_complete = num_discarded < MAX_DISCARDED
+            if is_complete:
+                held = [key for key, block in zip(dead, store.find(dead), strict=True) if block is not None]
+                self._held.update(dict.fromkeys(held))
+                num_discarded += len(held)
+            if scope is not None:
+                self._num_erased[scope] += num_discarded
+                self._num_unscanned = max(0, self._num_unscanned - num_discarded)
+            if scope is not None or not is_complete:
+                await self._wait_for_readers(store, num_discarded, scope)
+
+    async def _wait_for_readers(self, store: Store, num_discarded: int, scope: Scope | None) -> None:
+        """Let the readers of the pool's journal follow some evictions, because one that falls behind must list the whole pool.
+
+        That is costly only if much stays, so the erase of a whole model waits for the disk tier alone.
+        """
+        if self._node.disk is not None:
+            await self._node.disk.catch_up()
+        takes_all = scope is not None and scope.tenant is None and not scope.marker
+        fraction = 0.0 if takes_all else num_discarded / count_max_events(store.layout.blocks)
+        await asyncio.sleep(fraction * _JOURNAL_SECONDS)
 
     @essential("the removal of deleted blocks from disk")
     async def _sweep_disk(self) -> None:
@@ -194,7 +272,7 @@ class Sweeper:
             return {}
         # Drop the deleted or overwritten entries from memory first, because the disk tier does not delete a block that is still
         # in memory.
-        self._discard_dead(dead)
+        await self._discard(partial(self._select_dead, dead))
         await disk.delete(dead)
         return {head: stamps[head] for head in dead if has_old_record(head)}
 
@@ -207,3 +285,7 @@ class Sweeper:
         rows, origins = changes.read(start, min(start + _SLICE, end))
         rows = rows[origins != self._node.gate.origin]
         return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))
+
+
+def _list_tenants(after: Namespace | None, pool: BlockPool, _: float) -> list[Namespace]:
+    return pool.list_tenants(after, _SLICE)

@@ -63,6 +63,8 @@ _MAX_THREADS = 16
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
 _EVICTION_SECONDS = 2.0
+_MAX_UNAPPLIED = 2048  # Applying this many of the pool's changes takes a few milliseconds.
+_CATCH_UP_POLL_SECONDS = 0.001
 _CLOSE_SECONDS = 3.0
 _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 60.0
@@ -162,6 +164,12 @@ class DiskTier:
     def index(self) -> DiskIndex | None:
         """Return the index of the blocks on disk, or None if no engine worker has attached yet or the disk has failed."""
         return None if self._is_disabled or self._blocks is None else self._blocks.index
+
+    async def catch_up(self) -> None:
+        """Wait while the tier is far behind the pool's changes. A read from disk would otherwise apply them all at once."""
+        while self._blocks is not None and not self._is_disabled and self._blocks.num_unapplied > _MAX_UNAPPLIED:
+            self._wakeup.set()
+            await asyncio.sleep(_CATCH_UP_POLL_SECONDS)
 
     async def find_format_dirs(self) -> tuple[Path, ...]:
         """Wait until the current model's cache files are open, and return their directories on the working drives."""
@@ -413,7 +421,9 @@ class DiskTier:
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
-            self._eraser.record(await OpenSweep(blocks, self._files, self._drives.by_directory, self._threads, cutoffs).run())
+            floors = DiskFloors(self._node, blocks.store, self._eraser)
+            sweep = OpenSweep(blocks, floors, self._files, self._drives.by_directory, self._threads, cutoffs)
+            self._eraser.record(await sweep.run())
             return 0
 
         def sweep_closed(directories: Sequence[Path]) -> Tally:

@@ -227,16 +227,17 @@ def _list_unreached(fleet: Fleet, members: Sequence[Member], sidecars: Sequence[
 
 def _show_progress(operation: pb.Operation, state: str, sidecars: Sequence[_Sidecar]) -> None:
     erased = Counter[str]()
-    awaited: dict[str, None] = {}
+    awaited = Counter[str]()  # The blocks that each unfinished tier has left.
     for sidecar in sidecars:
         erased = sum(sidecar.num_erased.values(), erased)
         for tier in sidecar.tiers:
             if not tier.is_done and not sidecar.has_ended:
-                awaited[tier.tier] = None
+                awaited[tier.tier] += tier.num_left
     num_done = sum(sidecar.has_ended and not sidecar.problem for sidecar in sidecars)
     operation.num_blocks_done = erased.total()
     summary = f"{state}: {num_done} of {format_count(len(sidecars), 'sidecar')} done, {_format_blocks(erased)}"
-    operation.summary = f"{summary}; waiting for {', '.join(sorted(awaited))}" if awaited else summary
+    tiers = [f"{tier} ({format_count(count, 'block')} to check)" if count else tier for tier, count in sorted(awaited.items())]
+    operation.summary = f"{summary}; waiting for {', '.join(tiers)}" if tiers else summary
     num_scanned = max((sidecar.num_scanned for sidecar in sidecars), default=0)
     if "object store" in awaited and num_scanned:
         operation.summary += f" ({format_count(num_scanned, 'object')} scanned)"

@@ -1,6 +1,7 @@
 """Counts what grows with a pool: its memory, its Python objects and the work of one call."""
 
 import gc
+import resource
 import struct
 import sys
 from pathlib import Path
@@ -55,3 +56,25 @@ def test_request_with_a_long_cached_prefix_runs_no_python_loop_over_its_blocks(e
     num_cached, num_lines = count_lines(lambda pool: serve(pool, keys, 1.0), pool)
     assert num_cached == 6250
     assert num_lines < 1000
+
+
+@pytest.mark.parametrize("eviction", Eviction)
+def test_new_pool_and_its_first_request_touch_about_as_many_pages_at_any_size(eviction):
+    def count_faults(num_blocks):
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        serve(BlockPool(num_blocks, policy_of(eviction, num_blocks, 600)), make_keys(0, 1024), 0.0)
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
+
+    small, large = (min(count_faults(num_blocks) for _ in range(3)) for num_blocks in (1 << 12, 1 << 22))
+    assert large < small + 100
+
+
+def test_blocks_that_expire_together_are_evicted_over_several_calls():
+    num_blocks = 1 << 15
+    pool = BlockPool(num_blocks, policy_of(Eviction.TTL, num_blocks, 1.0))
+    serve(pool, make_keys(0, num_blocks), 0.0)
+    sizes = []
+    while pool.next_deadline() is not None:
+        pool.pass_time(2.0)
+        sizes.append(len(pool.stored()))
+    assert sizes == [24576, 16384, 8192, 0]
