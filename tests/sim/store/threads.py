@@ -113,7 +113,7 @@ class ThreadLoop(SimLoop):
 
         if left:
             self.block(register)
-        return SimpleNamespace(not_done=left)
+        return SimpleNamespace(done=set(futures) - left, not_done=left)
 
     def make_threading(self):
         """Return what replaces the ``threading`` module."""
