@@ -9,6 +9,7 @@ from kvferry.transfer.send.link import Link
 from kvferry.transfer.transports.verbs_link import RdmaLink
 from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.connection import Adapter
+from kvferry.transfer.verbs.host_region import HostRegion
 from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.transfer.verbs.port_choice import PortChoice
 from kvferry.transfer.verbs.routes import search
@@ -85,6 +86,7 @@ PLANTED = {
     "fallback_is_silent": Bug(Link, "detail", "", "without saying why"),
     "removed_device_stays_open": Bug(Adapters, "_close_retired", _do_nothing, "of removed devices"),
     "mailbox_stays_registered": Bug(ServedRail, "close", _keep_mailbox, "regions stay registered"),
+    "replaced_pieces_stay_registered": Bug(HostRegion, "_take_unused", _do_nothing, "regions stay registered"),
     "stalls_are_ignored": Bug(RdmaLink, "_fail_over", _do_nothing, "a hand-off took", is_failover=True),
     "stalled_rails_stay": Bug(RdmaLink, "_cut_superseded_rails", _do_nothing, "a hand-off took", is_failover=True),
 }

@@ -21,12 +21,14 @@ from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf
+from kvferry.transfer.verbs.pieces import plan_pieces
 from kvferry.transfer.verbs.watcher import PortWatcher
 from kvferry.types import Path
 from tests.sim.rails.kernel import STANDIN
 from tests.transfer.transports.target_rig import FINGERPRINT, SharedArena, TableGate, address
 
 LAYOUT = Layout(layers=2, tensors=1, heads=1, head_dim=32, dtype=DType.FLOAT32, block_tokens=16, blocks=16)
+PAGE_BYTES = 4096
 _WITH_FALLBACK = PathPolicy((Path.RDMA, Path.TCP))
 
 
@@ -72,9 +74,12 @@ def make_content(grant):
 
 
 class Pool:
-    """With ``is_direct``, its memory is a dma-buf that only RDMA reaches, like a KV cache on the direct path."""
+    """With ``is_direct``, its memory is a dma-buf that only RDMA reaches, like a KV cache on the direct path.
 
-    def __init__(self, host, life, random, violations, *, is_direct, gpu):
+    With ``is_growing``, it is a store that registers each block just before its first use, and so keeps replacing its pieces.
+    """
+
+    def __init__(self, host, life, random, violations, *, is_direct, is_growing, gpu):
         STANDIN.sim_enter_host(host)
         self.host = host
         self.address = address("ab"[host], life)
@@ -89,12 +94,15 @@ class Pool:
         if is_direct:
             regions.register_dma_bufs([DmaBuf(arena.fd, 0, LAYOUT.pool_bytes, True)], [(0, LAYOUT.pool_bytes, 0, 0)])
         else:
-            regions.register(arena.bytes, arena.fd, readable=False)
+            regions.register(arena.bytes, arena.fd, readable=False, is_sparse=is_growing)
+        self._regions = regions
+        self._ranges = set() if is_growing and not is_direct else None
         regions.adapters.steering.gpu = gpu
         PortWatcher().follow(regions.adapters, self.settings)
 
         self.gate = CheckedGate(regions, self.pages, violations)
         self._own(self.gate.checks)
+        self._grow(self.gate.source)
         receiver = self._own(Receiver(self.address, FINGERPRINT, LAYOUT, regions, self.gate, None, "127.0.0.1:0", Refusals()))
         self._endpoint = DataEndpoint(self.address.node, "", f"127.0.0.1:{receiver.tcp_port}")
 
@@ -108,8 +116,22 @@ class Pool:
         self._stack.callback(resource.close)
         return resource
 
+    def _grow(self, blocks):
+        if self._ranges is None:
+            return
+        (block,) = blocks
+        starts = [LAYOUT.page_offset(layer, 0, block) for layer in range(LAYOUT.layers)]
+        ranges = {(start - start % PAGE_BYTES, PAGE_BYTES) for start in starts}
+        if not ranges <= self._ranges:
+            self._regions.extend(0, sorted(ranges))
+            self._ranges |= ranges
+
+    def count_pieces(self):
+        return 1 if self._ranges is None else len(plan_pieces(self._ranges))
+
     def open_grant(self, *, has_checksums):
         self.gate.check_free_blocks()
         assert self.gate.free, "all blocks stay quarantined"
         grant = self.gate.open(LAYOUT.block_tokens, checksum_every=int(has_checksums))
+        self._grow(grant.blocks)
         return Ticket(grant, self.address, self._endpoint, LAYOUT, FINGERPRINT)

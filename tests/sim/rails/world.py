@@ -47,6 +47,7 @@ class World:
         self.fabric = Fabric(random, hardware, is_uniform=is_uniform)
         self.kernel = Kernel(self.fabric, has_netlink=random.random() < 0.9)
         self._is_direct = random.random() < 0.2
+        self._is_growing = seed % 2 == 1
         self._has_checksums = random.random() < 0.3 and not self._is_direct
         self._abort_share = random.choice([0.0, 0.5])
         self._senders = random.choice([[0], [0], [0], [0, 1]])
@@ -85,7 +86,15 @@ class World:
     def _start_pool(self, host):
         self.counts["starts"] += 1
         gpu = self.kernel.locate_gpu(host)
-        pool = Pool(host, self.counts["starts"], self.random, self._violations, is_direct=self._is_direct, gpu=gpu)
+        pool = Pool(
+            host,
+            self.counts["starts"],
+            self.random,
+            self._violations,
+            is_direct=self._is_direct,
+            is_growing=self._is_growing,
+            gpu=gpu,
+        )
         log.info(
             "%s has %d streams, %s, timeout %d", pool.address, pool.num_streams, pool.settings.protection, pool.settings.timeout
         )
@@ -209,7 +218,8 @@ class World:
         max_rails = sum(self._pools[host].num_streams for host in self._senders)
         if (num_pairs := STANDIN.sim_count_queue_pairs()) > 2 * max_rails:
             return f"{num_pairs} queue pairs stay open for {max_rails} rails"
-        if (num_regions := STANDIN.sim_count_regions()) > len(self.fabric.nics) + max_rails:  # A rail has a mailbox.
+        num_pieces = sum(self._pools[nic.host].count_pieces() for nic in self.fabric.nics)
+        if (num_regions := STANDIN.sim_count_regions()) > num_pieces + max_rails:  # A rail has a mailbox.
             return f"{num_regions} regions stay registered"
         return ""
 
