@@ -10,8 +10,8 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import Sequence
-from itertools import chain
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from kvferry.errors import OverloadedError, VersionMismatchError, Where
@@ -25,12 +25,22 @@ from kvferry.kvstore.directory.placements import (
     InventoryReport,
     Replica,
     group_by_tag,
-    leading,
+    measure_matches,
     replicas,
 )
 from kvferry.kvstore.directory.redis_check import can_cross_slots
 from kvferry.kvstore.directory.redis_link import RedisLink, RedisRefusedError, Script
-from kvferry.kvstore.directory.redis_nodes import ANNOUNCE, KEYS, PRUNE, WITHDRAW, NodeMirror, format_member, parse_member
+from kvferry.kvstore.directory.redis_nodes import (
+    ANNOUNCE,
+    FIND_RELEASED,
+    KEYS,
+    PROBE_KEYS,
+    PRUNE,
+    WITHDRAW,
+    NodeMirror,
+    format_member,
+    parse_member,
+)
 from kvferry.kvstore.directory.redis_placements import lookup, read_lookup, read_reporting, reclaim, reporting
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
@@ -39,13 +49,21 @@ __all__ = ["RedisDirectory"]
 
 # A service can be resharded behind its address.
 _SLOT_CHECK_SECONDS = 60.0
+# A report waits this long for the deletion of departed nodes' entries, which then goes on in the background.
+_CLEANUP_WAIT_SECONDS = 1.0
 
+# This script gives the node ARGV[1] the tag ARGV[2], of a sparse inventory if ARGV[3] is 1. Earlier releases remove a node from
+# `tags` but not from `sparse`, so that is done here.
 _BEGIN = (
     PRUNE
     + """
 if redis.call('ZSCORE', expiry, ARGV[1]) then
   redis.call('HDEL', tags, ARGV[1])
   redis.call('HSET', tags, ARGV[1], ARGV[2])
+  if ARGV[3] == '1' then redis.call('HSET', sparse, ARGV[1], ARGV[2]) end
+  for _, member in ipairs(redis.call('HKEYS', sparse)) do
+    if redis.call('HEXISTS', tags, member) == 0 then redis.call('HDEL', sparse, member) end
+  end
   tags_changed()
 end
 """
@@ -55,9 +73,19 @@ _TAGS = (
     + """
 local version = redis.call('GET', tags_version) or ''
 if version == ARGV[1] then return false end
-return {version, redis.call('HGETALL', tags)}
+return {version, redis.call('HGETALL', tags), redis.call('HVALS', sparse)}
 """
 )
+
+
+class _Tags:
+    """A copy of the table of the short IDs (tags) by which Redis records nodes. Redis resends it when ``version`` changes."""
+
+    def __init__(self, version: bytes, listed: Sequence[bytes] = (), sparse: Sequence[bytes] = ()) -> None:
+        self.version = version
+        self.by_member = dict(zip(listed[::2], listed[1::2], strict=True))
+        self.members = dict(zip(listed[1::2], listed[::2], strict=True))
+        self.sparse = self.members.keys() & sparse
 
 
 class RedisDirectory:
@@ -79,10 +107,8 @@ class RedisDirectory:
         self.num_joins = 0
         self._announcements: list[tuple[Script, asyncio.Future[bool]]] = []
         self._nodes = NodeMirror(self._run, self._link.peer)
-        # Redis records which nodes store a block by short node IDs (tags). These two fields cache the tag-to-node table and its
-        # version, so that Redis resends the table only when it has changed.
-        self._tags_version = b"unknown"
-        self._tags: dict[bytes, bytes] = {}
+        self._tags = _Tags(b"unknown")
+        self._cleanup: asyncio.Task[None] | None = None
         self._cleanup_candidates: dict[int, frozenset[bytes]] = {}
         self._can_cross_slots = False
         self._next_slot_check = -math.inf
@@ -140,7 +166,14 @@ class RedisDirectory:
         """
         # This call also checks the format version of the data in Redis. The scripts that update block entries cannot do that,
         # because the version key is in another Redis Cluster slot.
-        await self._ensure_inventory(report.address, reset=report.anew)
+        [has_released_clients] = await self._run_and_refresh_tags([Script(FIND_RELEASED, PROBE_KEYS)])
+        digest = await self._apply(report)
+        has_released_nodes = len(self._tags.sparse) < len(self._tags.members)
+        return replace(digest, takes_sparse=True, has_released_readers=bool(has_released_clients) or has_released_nodes)
+
+    async def _apply(self, report: InventoryReport) -> InventoryDigest:
+        if report.anew or self._find_tag(report.address) is None:
+            await self._begin_inventory(report)
         tag = self._find_tag(report.address)
         if tag is None:
             return NOTHING
@@ -150,10 +183,9 @@ class RedisDirectory:
         # Delete the block locations of nodes that have left, whose IDs (tags) are no longer in the table of live nodes. Check
         # only the IDs that the previous call found. The table was read after that call found them, so a node that has just joined
         # cannot be mistaken for one that has left.
-        orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
+        orphaned = {partition: tags - self._tags.members.keys() for partition, tags in self._cleanup_candidates.items()}
         self._cleanup_candidates = used
-        for partition, tags in orphaned.items():
-            await reclaim(self._link, partition, tags)
+        await self._clean_up(orphaned)
         if full:
             # Redis ran out of memory, but may have added some of the report's keys. Remove them again, because the node takes the
             # error below to mean that none were added.
@@ -161,23 +193,40 @@ class RedisDirectory:
             raise OverloadedError(f"{self._link.peer} has no memory for more placements", hint="Increase its maxmemory setting.")
         return digest if is_current else NOTHING
 
+    async def _clean_up(self, orphaned: Mapping[int, frozenset[bytes]]) -> None:
+        """Start deleting the entries of these tags, by partition, unless a deletion is running. Raises the last one's error."""
+
+        async def delete() -> None:
+            for partition, tags in orphaned.items():
+                await reclaim(self._link, partition, tags)
+
+        if self._cleanup is None and any(orphaned.values()):
+            self._cleanup = asyncio.create_task(delete())
+            await asyncio.wait([self._cleanup], timeout=_CLEANUP_WAIT_SECONDS)
+        if self._cleanup is not None and self._cleanup.done():
+            finished = self._cleanup
+            self._cleanup = None
+            finished.result()
+
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the nodes that store a prefix of ``keys``. This takes a script per hash slot, unless one can read them all."""
-        found = leading(read_lookup(*await self._look_up(keys, is_chain=True)))
-        return replicas((parse_member(self._tags[tag]), blocks) for tag, blocks in found.items() if tag in self._tags)
+        holders, tags = await self._look_up(keys)
+        found = measure_matches(holders, tags.sparse)
+        members = tags.members
+        return replicas((parse_member(members[tag]), found[tag], tag in tags.sparse) for tag in found if tag in members)
 
     async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
-        results, positions = await self._look_up(keys, is_chain=False)
-        tags_at = dict(zip(chain.from_iterable(positions), chain.from_iterable(results), strict=True))
-        held = group_by_tag(keys, map(tags_at.get, range(len(keys))))
-        return tuple(Holder(parse_member(self._tags[tag]), tuple(held[tag])) for tag in held if tag in self._tags)
+        holders, tags = await self._look_up(keys)
+        held = group_by_tag(keys, holders)
+        return tuple(Holder(parse_member(tags.members[tag]), tuple(held[tag])) for tag in held if tag in tags.members)
 
-    async def _look_up(self, keys: Sequence[BlockKey], *, is_chain: bool) -> tuple[Sequence[Any], list[list[int]]]:
-        """Run the scripts of :func:`lookup`. Return each one's result, and the indices of its keys."""
+    async def _look_up(self, keys: Sequence[BlockKey]) -> tuple[list[frozenset[bytes]], _Tags]:
+        """Return the tags of each key, and the table that was current then."""
 
-        async def run() -> tuple[Sequence[Any], list[list[int]]]:
-            scripts, positions = lookup(keys, one_server=self._can_cross_slots and not self._link.is_cluster, is_chain=is_chain)
-            return await self._run_and_refresh_tags(scripts), positions
+        async def run() -> tuple[list[frozenset[bytes]], _Tags]:
+            scripts, positions = lookup(keys, one_server=self._can_cross_slots and not self._link.is_cluster)
+            results = await self._run_and_refresh_tags(scripts)
+            return list(read_lookup(results, positions)), self._tags
 
         try:
             found = await run()
@@ -191,33 +240,32 @@ class RedisDirectory:
 
     async def close(self) -> None:
         """Close all connections."""
+        if self._cleanup is not None:
+            self._cleanup.cancel()
+            await asyncio.gather(self._cleanup, return_exceptions=True)
+            self._cleanup = None
         await self._link.close()
 
-    async def _ensure_inventory(self, address: NodeAddress, *, reset: bool) -> None:
-        """Give an announced node a new, empty set of block keys in Redis, if it has none or ``reset`` is set."""
+    async def _begin_inventory(self, report: InventoryReport) -> None:
+        """Give an announced node a new, empty set of block keys in Redis."""
+        arguments = format_member(report.address), secrets.token_bytes(TAG_BYTES), int(report.is_sparse)
+        await self._run(Script(_BEGIN, KEYS, arguments))
         await self._run_and_refresh_tags([])
-        if reset or self._find_tag(address) is None:
-            await self._run(Script(_BEGIN, KEYS, (format_member(address), secrets.token_bytes(TAG_BYTES))))
-            await self._run_and_refresh_tags([])
 
     def _find_tag(self, address: NodeAddress) -> bytes | None:
-        member = format_member(address).encode()
-        return next((tag for tag, owner in self._tags.items() if owner == member), None)
+        return self._tags.by_member.get(format_member(address).encode())
 
     async def _run_and_refresh_tags(self, scripts: Sequence[Script]) -> list[Any]:
         """Run the Redis ``scripts``, and refresh the local table of node IDs in the same round trip.
 
         Redis lists the nodes that have a block by these IDs (tags), so the caller needs the table to interpret the results.
         """
-        version = self._tags_version
         tags = self._tags
-        update, *results = await self._run(Script(_TAGS, KEYS, (version,)), *scripts)
+        update, *results = await self._run(Script(_TAGS, KEYS, (tags.version,)), *scripts)
         if update is not None:
-            version, listed = update
-            tags = dict(zip(listed[1::2], listed[::2], strict=True))
+            tags = _Tags(*update)
         # Store the table that maps IDs (tags) to nodes even if Redis reported it unchanged. During the await above, a concurrent
         # call may have overwritten self._tags with an older version, and the caller needs the version that matches ``results``.
-        self._tags_version = version
         self._tags = tags
         return results
 

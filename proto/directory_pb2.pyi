@@ -96,12 +96,17 @@ Global___WithdrawResponse: _TypeAlias = WithdrawResponse  # noqa: Y015
 class ListNodesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The version of the listing that the caller has, or 0."""
     def __init__(
         self,
+        *,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -112,16 +117,22 @@ class ListNodesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """Changes whenever an entry does. It is never 0, except in releases up to 0.7."""
     @_builtins.property
-    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NodeInfo]: ...
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NodeInfo]:
+        """Empty if the caller already has this version."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[_types_pb2.NodeInfo] | None = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -135,8 +146,11 @@ class ReportInventoryRequest(_message.Message):
     STORED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     ANEW_FIELD_NUMBER: _builtins.int
+    IS_SPARSE_FIELD_NUMBER: _builtins.int
     anew: _builtins.bool
     """Full resync: discard the node's earlier reports."""
+    is_sparse: _builtins.bool
+    """The node may report only some keys of each prefix, and answers peers' calls of FindBlocks. Set since release 0.8."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -152,10 +166,11 @@ class ReportInventoryRequest(_message.Message):
         stored: _abc.Iterable[_builtins.bytes] | None = ...,
         removed: _abc.Iterable[_builtins.bytes] | None = ...,
         anew: _builtins.bool = ...,
+        is_sparse: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "anew", b"anew", "removed", b"removed", "stored", b"stored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "anew", b"anew", "is_sparse", b"is_sparse", "removed", b"removed", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -167,18 +182,26 @@ class ReportInventoryResponse(_message.Message):
 
     BLOCKS_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
+    TAKES_SPARSE_FIELD_NUMBER: _builtins.int
+    HAS_RELEASED_READERS_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
     xor: _builtins.int
     """Exclusive or of the first four bytes of all keys, little-endian."""
+    takes_sparse: _builtins.bool
+    """The directory finds prefixes of which only some keys were reported."""
+    has_released_readers: _builtins.bool
+    """A sidecar of release 0.7 or earlier uses the directory, and needs every key."""
     def __init__(
         self,
         *,
         blocks: _builtins.int = ...,
         xor: _builtins.int = ...,
+        takes_sparse: _builtins.bool = ...,
+        has_released_readers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "has_released_readers", b"has_released_readers", "takes_sparse", b"takes_sparse", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -238,7 +261,10 @@ class Replica(_message.Message):
 
     ADDRESS_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    IS_SPARSE_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
+    is_sparse: _builtins.bool
+    """`blocks` ends at the last of the keys that the node has reported. It may have more, which FindBlocks tells."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     def __init__(
@@ -246,10 +272,11 @@ class Replica(_message.Message):
         *,
         address: _types_pb2.NodeAddress | None = ...,
         blocks: _builtins.int = ...,
+        is_sparse: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocks", b"blocks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocks", b"blocks", "is_sparse", b"is_sparse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

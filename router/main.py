@@ -6,6 +6,7 @@ import asyncio
 import errno
 import gc
 import logging
+import secrets
 import signal
 import socket
 from collections.abc import Sequence
@@ -27,6 +28,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.router.admin.control.search import find_replicas
 from kvferry.router.admin.transports import create_grpc_handlers
 from kvferry.router.api.auth import list_http_warnings
@@ -54,13 +56,15 @@ class DirectoryService:
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
+        # Versions start at random, so that a caller's version from before a restart matches none.
+        self._listing = Listing((), 1 + secrets.randbits(62))
 
     def handlers(self) -> list[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         """Return the handlers for :func:`kvferry.proto.codec.rpc.new_server`."""
         return [
             (api.ANNOUNCE, self.announce),
             (api.WITHDRAW, self.withdraw),
-            (api.LIST_NODES, self.nodes),
+            (LIST_CHANGED_NODES, self._list_changed_nodes),
             (api.REPORT_INVENTORY, self.report),
             (api.LOCATE, self.locate),
             (api.LOCATE_EACH, lambda keys, _: self._directory.locate_each(keys)),
@@ -76,6 +80,12 @@ class DirectoryService:
 
     async def nodes(self, _: Empty, __: rpc.Call) -> tuple[NodeInfo, ...]:
         return await self._directory.nodes()
+
+    async def _list_changed_nodes(self, known_version: int, call: rpc.Call) -> Listing:
+        nodes = await self.nodes(Empty(), call)
+        if nodes is not self._listing.nodes:
+            self._listing = Listing(nodes, self._listing.version + 1)
+        return Listing((), known_version) if known_version == self._listing.version else self._listing
 
     async def report(self, report: InventoryReport, _: rpc.Call) -> InventoryDigest:
         return await self._directory.report(report)

@@ -1,4 +1,4 @@
-"""Collects the keys in a pool and on its disk for reporting to the directory, in steps of bounded cost."""
+"""Collects every key in a pool and on its disk, in steps of bounded cost, for readers that anchors do not serve."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Contents:
         self._pool = pool
         self._disk = disk
         self._reported = ReportedKeys(RecordTable(0)) if disk is None else disk.reported
-        self.inventory = Inventory(address, self._reported)
+        self.inventory = Inventory(address, self._reported, is_sparse=True)
         self._pool_position = -1
         self._disk_position = -1
         self._listing: Iterator[list[BlockKey]] | None = None

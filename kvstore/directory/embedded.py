@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from kvferry.clock import Clock
@@ -44,10 +44,13 @@ class Directory(Protocol):
         """
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        """Return the registered nodes that store a prefix of the blocks ``keys``, longest prefix first, in one round trip."""
+        """Return the registered nodes that store a prefix of the blocks ``keys``, longest prefix first, in one round trip.
+
+        A node that reports sparsely may have more blocks than its :class:`Replica` says.
+        """
 
     async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
-        """Return the registered nodes that store any of ``keys``. A router of release 0.6 or earlier raises ProtocolError."""
+        """Return the registered nodes that have reported any of ``keys``. A router up to release 0.6 raises ProtocolError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,7 @@ class EmbeddedDirectory:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._entries: dict[NodeAddress, _Entry] = {}
+        self._listing: tuple[NodeInfo, ...] | None = None
         self._placements = Placements()
         self._next_expiry = math.inf  # No announcement expires before this time, so most calls need not scan them.
 
@@ -76,20 +80,26 @@ class EmbeddedDirectory:
         expires = self._clock.now() + ttl_seconds
         # If a node announces itself again unchanged, keep its old NodeInfo object, so that the router can detect changes with an
         # ``is`` comparison.
-        self._entries[node.address] = _Entry(known.node if known and known.node == node else node, expires)
+        if known is not None and known.node == node:
+            node = known.node
+        else:
+            self._listing = None
+        self._entries[node.address] = _Entry(node, expires)
         self._next_expiry = min(self._next_expiry, expires)
 
     async def withdraw(self, address: NodeAddress) -> None:
-        self._entries.pop(address, None)
-        self._placements.forget(address)
+        self._forget(address)
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
+        """Return the live nodes, sorted. If none has changed, the same tuple is returned again."""
         self._forget_expired()
         # Index entries of departed nodes are freed in batches, normally on each announcement. Free a batch here too, so that
         # routers' calls finish the clean-up if no node is left.
         self._placements.give_back()
-        nodes = [entry.node for entry in self._entries.values()]
-        return tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
+        if self._listing is None:
+            nodes = [entry.node for entry in self._entries.values()]
+            self._listing = tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
+        return self._listing
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return a digest of all keys that the directory has for it.
@@ -97,7 +107,10 @@ class EmbeddedDirectory:
         Raises OverloadedError if the directory has reached its limit of (node, block) entries.
         """
         self._forget_expired()
-        return self._placements.report(report) if report.address in self._entries else NOTHING
+        if report.stored:  # Stale entries are thus freed faster than new ones arrive.
+            self._placements.give_back()
+        digest = self._placements.report(report) if report.address in self._entries else NOTHING
+        return replace(digest, takes_sparse=True, has_released_readers=self._placements.has_released_nodes)
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         self._forget_expired()
@@ -107,11 +120,15 @@ class EmbeddedDirectory:
         self._forget_expired()
         return self._placements.locate_each(keys)
 
+    def _forget(self, address: NodeAddress) -> None:
+        if self._entries.pop(address, None) is not None:
+            self._listing = None
+        self._placements.forget(address)
+
     def _forget_expired(self) -> None:
         now = self._clock.now()
         if now < self._next_expiry:
             return
         for address in [address for address, entry in self._entries.items() if entry.expires <= now]:
-            del self._entries[address]
-            self._placements.forget(address)
+            self._forget(address)
         self._next_expiry = min((entry.expires for entry in self._entries.values()), default=math.inf)

@@ -6,12 +6,8 @@ again.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-import numpy as np
-
-from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport
+from kvferry.keys import BlockKey
+from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, xor_keys
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes, Stored
@@ -34,14 +30,16 @@ class Inventory:
         reported: The set in which to keep the reported keys. With a disk tier, pass ``DiskIndex.reported``, which needs only one
             byte per disk block. When all keys must be reported again, the set is cleared, which makes the disk tier list its keys
             again.
+        is_sparse: The value of :attr:`InventoryReport.is_sparse`.
 
     Attributes:
         position: The position of the next entry to read in the pool's log of stored and removed blocks.
     """
 
-    def __init__(self, address: NodeAddress, reported: ReportedKeys | None = None) -> None:
+    def __init__(self, address: NodeAddress, reported: ReportedKeys | None = None, *, is_sparse: bool = False) -> None:
         self.position = -1
         self._address = address
+        self._is_sparse = is_sparse
         self._reported = ReportedKeys(RecordTable(0)) if reported is None else reported
         self._reported.clear()
         self._xor = 0
@@ -89,7 +87,7 @@ class Inventory:
         """
         removed = self._removed.list_oldest(_MAX_KEYS)
         stored = self._unreported.list_oldest(_MAX_KEYS - len(removed))
-        return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync)
+        return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync, self._is_sparse)
 
     def answered(self, report: InventoryReport, digest: InventoryDigest) -> bool:
         """Record that the directory applied ``report``, and return whether its ``digest`` of the node's keys matches ours.
@@ -117,9 +115,13 @@ class Inventory:
         for key in report.removed:
             self._removed.pop(key)
             self._reported.remove(key)
-        self._xor ^= _xor_keys(report.stored + report.removed)
+        self._xor ^= xor_keys(report.stored + report.removed)
         self._resync = digest != InventoryDigest(len(self._reported), self._xor)
         return not self._resync
+
+    def is_queued(self, key: BlockKey) -> bool:
+        """Return whether a stored block has yet to be reported."""
+        return key in self._unreported
 
     @property
     def num_unreported(self) -> int:
@@ -129,9 +131,3 @@ class Inventory:
     def is_reported(self) -> bool:
         """Whether all changes to this pool's set of cached blocks have been reported to the cluster's directory."""
         return not self._unreported and not self._removed and not self._resync
-
-
-def _xor_keys(keys: Sequence[BlockKey]) -> int:
-    """Return the XOR of the first 32 bits of all ``keys``, for the digest of a node's keys. NumPy avoids a call per key."""
-    words = np.frombuffer(b"".join(keys), "<u4")
-    return int(np.bitwise_xor.reduce(words[:: KEY_BYTES // words.itemsize]))

@@ -3,19 +3,24 @@
 A node's *inventory* is the set of keys that it has reported. It is invalidated at once when the node leaves or starts a full
 resync. Its memory is then reclaimed incrementally, so that no call blocks for long.
 
-Each inventory has a 4-byte *tag*, and each key maps to the concatenated tags of its holders. The garbage collector skips
-dictionaries of plain bytes, whereas sets would cost it 0.2 s per million blocks.
+Each inventory has a short *tag*, and each key maps to the tags of its holders.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from itertools import count, groupby, starmap
+from itertools import starmap
+from typing import TypeVar
+
+import numpy as np
 
 from kvferry.errors import OverloadedError
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.directory.entry_table import NUM_TAGS, EntryTable
 from kvferry.types import NodeAddress
 
 __all__ = [
@@ -34,11 +39,13 @@ __all__ = [
 TAG_BYTES = 4
 _TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 
-# The limit on placements, which are (node, block) entries. At 150 bytes each, the index takes at most 3 GB.
-_MAX_PLACEMENTS = 20_000_000
-# A node that departs leaves stale entries in the block index. The directory frees up to this many on each heartbeat from any
-# node, which takes 3 ms.
-_RECLAIM_BATCH = 2_000
+# The limit on placements, which are (node, key) entries. That is about 1 GB, for 1.5 billion blocks in long prefixes.
+_MAX_PLACEMENTS = 100_000_000
+# A node that departs leaves stale entries in the index. The directory checks this many entries on each heartbeat or report from
+# any node, which takes up to 2 ms.
+_RECLAIM_BATCH = 1 << 18
+
+_Tag = TypeVar("_Tag", bytes, int)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,31 +58,44 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A node that stores the first ``blocks`` blocks (at least one) of a requested key chain."""
+    """A node that stores the first ``blocks`` blocks (at least one) of a requested key chain.
+
+    With ``is_sparse``, that count ends at the last key that the node has reported, and the node may have a few more.
+    """
 
     address: NodeAddress
     blocks: int
+    is_sparse: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class InventoryReport:
     """The keys that a node has stored and removed since its last report. No key is in both lists.
 
-    ``anew`` starts a full resync, which discards the node's earlier reports.
+    ``anew`` starts a full resync, which discards the node's earlier reports. ``is_sparse`` says that the node may report only
+    some keys of each prefix. It is the same in all of a node's reports, and false up to release 0.7.
     """
 
     address: NodeAddress
     stored: tuple[BlockKey, ...] = ()
     removed: tuple[BlockKey, ...] = ()
     anew: bool = False
+    is_sparse: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class InventoryDigest:
-    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`."""
+    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`.
+
+    Attributes:
+        takes_sparse: Whether the directory finds prefixes of which only some keys were reported.
+        has_released_readers: Whether a sidecar or router of release 0.7 or earlier uses the directory, and needs every key.
+    """
 
     blocks: int
     xor: int
+    takes_sparse: bool = field(default=False, compare=False)
+    has_released_readers: bool = field(default=False, compare=False)
 
 
 NOTHING = InventoryDigest(0, 0)
@@ -86,27 +106,33 @@ def key_bits(key: BlockKey) -> int:
     return int.from_bytes(key[:4], "little")
 
 
+def xor_keys(keys: Sequence[BlockKey]) -> int:
+    """Return the XOR of the :func:`key_bits` of all ``keys``. NumPy avoids a call per key."""
+    words = np.frombuffer(b"".join(keys), "<u4")
+    return int(np.bitwise_xor.reduce(words[:: KEY_BYTES // words.itemsize]))
+
+
 def split(tags: bytes) -> frozenset[bytes]:
     """Split a byte string into its 4-byte IDs (tags), each of which identifies a node that stores the block."""
     return frozenset(_TAG.findall(tags))
 
 
-def group_by_tag(keys: Sequence[BlockKey], holders: Iterable[bytes | None]) -> dict[bytes, list[BlockKey]]:
-    """Return the keys that each node stores, by the node's ID (tag). ``holders`` has each key's concatenated tags."""
-    held: dict[bytes, list[BlockKey]] = {}
+def group_by_tag(keys: Sequence[BlockKey], holders: Iterable[frozenset[_Tag]]) -> dict[_Tag, list[BlockKey]]:
+    """Return the keys that each node stores, by the node's ID (tag). ``holders`` has each key's tags."""
+    held: dict[_Tag, list[BlockKey]] = {}
     for key, tags in zip(keys, holders, strict=True):
-        for tag in split(tags) if tags else ():
+        for tag in tags:
             held.setdefault(tag, []).append(key)
     return held
 
 
-def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
+def leading(holders: Iterable[frozenset[_Tag]]) -> dict[_Tag, int]:
     """Return how many leading blocks of a prefix each node stores, by the node's ID (tag).
 
     ``holders`` has one set per block of the prefix, with the IDs of the nodes that store that block.
     """
-    found: dict[bytes, int] = {}
-    remaining: frozenset[bytes] | None = None
+    found: dict[_Tag, int] = {}
+    remaining: frozenset[_Tag] | None = None
     count = 0
     previous = None
     for count, present in enumerate(holders):
@@ -124,22 +150,32 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
     return found
 
 
-def replicas(found: Iterable[tuple[NodeAddress, int]]) -> tuple[Replica, ...]:
-    """Build a directory lookup's result from (node, number of leading blocks that it stores) pairs, longest match first."""
+def measure_matches(holders: Sequence[frozenset[_Tag]], sparse: AbstractSet[_Tag]) -> dict[_Tag, int]:
+    """Do :func:`leading`, except that the match of a tag in ``sparse`` goes as far as the last block that has it."""
+    found = {tag: length for tag, length in leading(holders).items() if tag not in sparse}
+    visited = set()
+    for length in range(len(holders), 0, -1) if sparse else ():
+        present = holders[length - 1]
+        if present not in visited:
+            visited.add(present)
+            for tag in present & sparse:
+                found.setdefault(tag, length)
+    return found
+
+
+def replicas(found: Iterable[tuple[NodeAddress, int] | tuple[NodeAddress, int, bool]]) -> tuple[Replica, ...]:
+    """Build a directory lookup's result from the fields of each :class:`Replica`, longest match first."""
     ordered = sorted(found, key=lambda each: (-each[1], each[0].node, each[0].incarnation))
     return tuple(starmap(Replica, ordered))
 
 
 @dataclass(slots=True, eq=False)
 class _Inventory:
-    """The block keys that one node has reported as stored.
-
-    ``keys`` is a dictionary instead of a set, because the garbage collector skips dictionaries of plain bytes.
-    """
+    """The number and the XOR of the keys that one node has reported."""
 
     address: NodeAddress
-    tag: bytes
-    keys: dict[BlockKey, None] = field(default_factory=dict)
+    tag: int
+    num_keys: int = 0
     xor: int = 0
 
 
@@ -147,12 +183,18 @@ class Placements:
     """The inventories of all nodes, indexed by block key."""
 
     def __init__(self) -> None:
+        self._table = EntryTable()
         self._inventories: dict[NodeAddress, _Inventory] = {}
-        self._holders: dict[BlockKey, bytes] = {}
-        self._valid: dict[bytes, _Inventory] = {}
-        self._invalidated: list[_Inventory] = []
-        self._tags = (number.to_bytes(TAG_BYTES, "little") for number in count())
-        self._count = 0
+        self._valid: dict[int, _Inventory] = {}
+        self._sparse: set[int] = set()
+        self._num_stale: dict[int, int] = {}  # The entries that each invalidated inventory still has, by its tag.
+        self._num_valid = 0
+        self._next_tag = 0
+
+    @property
+    def has_released_nodes(self) -> bool:
+        """Whether a node of release 0.7 or earlier has an inventory. Every node that reads from peers has one."""
+        return len(self._sparse) < len(self._valid)
 
     def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return the new digest of all its keys. O(keys in the report).
@@ -161,38 +203,25 @@ class Placements:
         """
         if report.anew:
             self.forget(report.address)
-        inventory = self._inventories.get(report.address)
-        if inventory is None:
-            inventory = self._inventories[report.address] = _Inventory(report.address, next(self._tags))
-            self._valid[inventory.tag] = inventory
-        for key in report.removed:
-            if key in inventory.keys:
-                del inventory.keys[key]
-                self._drop(inventory, key)
-        if self._count + len(report.stored) > _MAX_PLACEMENTS:
+        inventory = self._inventories.get(report.address) or self._begin(report)
+        removed = self._table.remove(report.removed, inventory.tag)
+        self._count(inventory, removed, -1)
+        if report.stored and self._num_valid + len(report.stored) > _MAX_PLACEMENTS:
             hint = "Use Redis for a cluster of this size: --directory redis://HOST:PORT."
-            raise OverloadedError(f"the embedded directory is full at {self._count} placements", hint=hint)
-        for key in report.stored:
-            if key not in inventory.keys:
-                self._add(inventory, key)
-        return InventoryDigest(len(inventory.keys), inventory.xor)
+            raise OverloadedError(f"the embedded directory is full at {self._num_valid} placements", hint=hint)
+        added = self._table.add(report.stored, inventory.tag)
+        self._count(inventory, added, 1)
+        return InventoryDigest(inventory.num_keys, inventory.xor)
 
     def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
-        holders = []
-        ends = [0]
-        # Consecutive blocks are usually on the same nodes, so each such run of blocks is processed only once.
-        for tags, run in groupby(map(self._holders.get, keys)):
-            if tags is None:
-                break
-            holders.append(tags)
-            ends.append(ends[-1] + len(list(run)))
-        num_runs = leading(map(split, holders))
-        return replicas([(self._valid[tag].address, ends[num]) for tag, num in num_runs.items() if tag in self._valid])
+        """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys + holders of each)."""
+        found = measure_matches(self._table.find(keys), self._sparse)
+        valid = self._valid
+        return replicas((valid[tag].address, length, tag in self._sparse) for tag, length in found.items() if tag in valid)
 
     def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
-        """Return the nodes that store any of ``keys``."""
-        held = group_by_tag(keys, map(self._holders.get, keys))
+        """Return the nodes that have reported any of ``keys``."""
+        held = group_by_tag(keys, self._table.find(keys))
         return tuple(Holder(self._valid[tag].address, tuple(held[tag])) for tag in held if tag in self._valid)
 
     def forget(self, address: NodeAddress) -> None:
@@ -200,48 +229,46 @@ class Placements:
         inventory = self._inventories.pop(address, None)
         if inventory is not None:
             del self._valid[inventory.tag]
-            self._invalidated.append(inventory)
+            self._sparse.discard(inventory.tag)
+            self._num_valid -= inventory.num_keys
+            if inventory.num_keys:
+                self._num_stale[inventory.tag] = inventory.num_keys
 
     def give_back(self) -> None:
         """Free one batch of the stale (node, block) index entries that nodes leave behind when they depart or resync."""
-        for _ in range(_RECLAIM_BATCH):
-            while self._invalidated and not self._invalidated[-1].keys:
-                self._invalidated.pop()
-            if not self._invalidated:
-                return
-            self._drop(self._invalidated[-1], self._invalidated[-1].keys.popitem()[0])
+        if not self._num_stale:
+            return
+        for tag, num_freed in self._table.sweep(list(self._num_stale), _RECLAIM_BATCH).items():
+            self._num_stale[tag] -= num_freed
+            if not self._num_stale[tag]:
+                del self._num_stale[tag]
 
     def __len__(self) -> int:
         """Return the number of (node, block) entries, including those of departed or resynced nodes that are not freed yet."""
-        return self._count
+        return self._num_valid + sum(self._num_stale.values())
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the key index disagrees with the inventories. O(placements)."""
-        holders: dict[BlockKey, set[bytes]] = {}
-        for inventory in (*self._inventories.values(), *self._invalidated):
-            for key in inventory.keys:
-                holders.setdefault(key, set()).add(inventory.tag)
-        if holders != {key: split(tags) for key, tags in self._holders.items()}:
-            raise AssertionError("each key must have exactly the tags of the inventories that contain it")
-        if self._count != sum(len(tags) for tags in self._holders.values()) // TAG_BYTES:
+        valid = Counter({tag: inventory.num_keys for tag, inventory in self._valid.items()})
+        if self._table.count_by_tag() != valid + Counter(self._num_stale):
+            raise AssertionError("each tag must have as many entries as its inventory has keys")
+        if self._num_valid != valid.total():
             raise AssertionError("the placement count must match the index")
 
-    def _add(self, inventory: _Inventory, key: BlockKey) -> None:
-        others = self._holders.get(key)
-        self._holders[key] = inventory.tag if others is None else others + inventory.tag
-        inventory.keys[key] = None
-        inventory.xor ^= key_bits(key)
-        self._count += 1
+    def _begin(self, report: InventoryReport) -> _Inventory:
+        """Create an empty inventory, under a tag that no entry has."""
+        if len(self._valid) + len(self._num_stale) >= NUM_TAGS:
+            raise OverloadedError("the embedded directory is still freeing the entries of departed nodes", hint="Retry.")
+        while self._next_tag in self._valid or self._next_tag in self._num_stale:
+            self._next_tag = (self._next_tag + 1) % NUM_TAGS
+        inventory = _Inventory(report.address, self._next_tag)
+        self._inventories[report.address] = inventory
+        self._valid[inventory.tag] = inventory
+        if report.is_sparse:
+            self._sparse.add(inventory.tag)
+        return inventory
 
-    def _drop(self, inventory: _Inventory, key: BlockKey) -> None:
-        """Remove a node from the holders of the block ``key``, and update the checksum of that node's keys.
-
-        The caller must already have removed ``key`` from ``inventory``, the node's set of keys.
-        """
-        tags = self._holders[key]
-        if tags == inventory.tag:
-            del self._holders[key]
-        else:
-            self._holders[key] = b"".join(sorted(split(tags) - {inventory.tag}))
-        inventory.xor ^= key_bits(key)
-        self._count -= 1
+    def _count(self, inventory: _Inventory, keys: Sequence[BlockKey], sign: int) -> None:
+        inventory.num_keys += sign * len(keys)
+        inventory.xor ^= xor_keys(keys)
+        self._num_valid += sign * len(keys)

@@ -39,16 +39,19 @@ KEYS = (
     "{kvferry}:format",
     "{kvferry}:nodes:changes",
     "{kvferry}:nodes:logged",
+    "{kvferry}:inventories:sparse",
 )
 READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
+PROBE_KEYS = (*KEYS, "{kvferry}:released", "{kvferry}:released:probed")
+_PROBE = "released?"
 
 # This Lua code removes expired nodes, and runs at the start of every script that accesses the node list. If Redis holds a data
 # format other than version 1 (the default), it only returns that version. No other script result is an integer. Each expiry must
 # be published in the Redis stream `changes`, which clients follow. Earlier kvferry releases that share this Redis remove expired
 # nodes without publishing that. To catch those expiries too, the expiry times are duplicated in the sorted set `logged`, which
-# earlier releases do not touch.
+# earlier releases do not touch. The member with the expiry time 0 is no node; see FIND_RELEASED.
 PRUNE = """
-local nodes, expiry, tags, tags_version, format_key, changes, logged = unpack(KEYS)
+local nodes, expiry, tags, tags_version, format_key, changes, logged, sparse = unpack(KEYS)
 local format = redis.call('GET', format_key)
 if format and format ~= '1' then return tonumber(format) or 0 end
 local time = redis.call('TIME')
@@ -66,9 +69,10 @@ local function forget(member)
   redis.call('HDEL', nodes, member)
   redis.call('ZREM', expiry, member)
   if redis.call('HDEL', tags, member) == 1 then tags_changed() end
+  redis.call('HDEL', sparse, member)
   untrack(member)
 end
-for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
+for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '(0', now)) do forget(member) end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
 """
 # This script registers or renews a node, and returns a true value if the node is new. When Redis is out of memory, it checks only
@@ -89,6 +93,21 @@ return is_new and 'new'
 """
 )
 WITHDRAW = PRUNE + "forget(ARGV[1])"
+# This script returns whether a client of release 0.7 or earlier uses this Redis. Their routers announce nothing, but each of
+# their calls removes all expired members. So the script adds one that only they remove, and checks once a second whether it is
+# gone. That must happen three times, at most 30 s apart, so that a single command or a loss of data does not count.
+FIND_RELEASED = (
+    PRUNE
+    + f"""
+local released, probed = unpack(KEYS, 9)
+redis.call('ZREM', logged, '')
+if redis.call('SET', probed, '', 'NX', 'PX', 1000) and redis.call('ZADD', expiry, 0, '{_PROBE}') == 1 then
+  redis.call('HINCRBY', released, 'count', 1)
+  redis.call('EXPIRE', released, 30)
+end
+return tonumber(redis.call('HGET', released, 'count') or 0) >= 3 and 'found'
+"""
+)
 # This Lua script lists the nodes whose directory entries have changed since a client's cursor. The cursor identifies the last
 # change that the client has seen, by its Redis stream ID and the microseconds of its timestamp. The script returns an ID that
 # changes when Redis loses its data (the epoch), the new cursor, whether all nodes are listed, and the list. The script's first
@@ -98,14 +117,14 @@ WITHDRAW = PRUNE + "forget(ARGV[1])"
 _LIST_CHANGES = (
     PRUNE
     + """
-local epoch, copies, compared = unpack(KEYS, 8)
+local epoch, copies, compared = unpack(KEYS, 9)
 redis.call('ZREM', logged, '')
 redis.call('SET', epoch, time[1] .. ' ' .. time[2], 'NX', 'EX', 86400)
-local num_nodes = redis.call('ZCARD', expiry)
+local num_nodes = redis.call('ZCARD', expiry) - #redis.call('ZRANGEBYSCORE', expiry, 0, 0)
 local has_silent_nodes = num_nodes ~= redis.call('ZCARD', logged) or redis.call('EXISTS', copies) == 1
 if has_silent_nodes and (num_nodes < 100 or redis.call('SET', compared, '', 'NX', 'PX', math.floor(num_nodes / 10))) then
   local is_silent = {}
-  local members = redis.call('ZRANGE', expiry, 0, -1)
+  local members = redis.call('ZRANGEBYSCORE', expiry, '(0', '+inf')
   for _, member in ipairs(members) do is_silent[member] = true end
   for _, member in ipairs(redis.call('ZRANGE', logged, 0, -1)) do
     if not is_silent[member] then untrack(member) end
@@ -128,7 +147,7 @@ end
 if redis.call('XLEN', changes) == 0 then log('') end
 local last = redis.call('XRANGE', changes, ARGV[1], ARGV[1])[1]
 local is_known = last and last[2][1] == ARGV[2]
-local members = is_known and {} or redis.call('ZRANGE', expiry, 0, -1)
+local members = is_known and {} or redis.call('ZRANGEBYSCORE', expiry, '(0', '+inf')
 if is_known then
   local entries = redis.call('XRANGE', changes, ARGV[1], '+')
   for i = 2, #entries do members[i - 1] = entries[i][2][2] end
@@ -146,7 +165,7 @@ return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1
 _READ = (
     PRUNE
     + """
-local epoch, copies = unpack(KEYS, 8)
+local epoch, copies = unpack(KEYS, 9)
 redis.call('ZREM', logged, '')
 local found = {redis.call('GET', epoch) or ''}
 for i, member in ipairs(ARGV) do
@@ -209,6 +228,7 @@ class NodeMirror:
         [result] = await self._run(Script(_LIST_CHANGES, READER_KEYS, self._cursor))
         self.epoch, self._cursor, is_complete, members = result
         self._outdated.update(dict.fromkeys(members))
+        self._outdated.pop(_PROBE.encode(), None)  # Earlier releases log its removal.
         if is_complete:
             self._outdated.update(dict.fromkeys(self._text_hashes))
         while page := list(islice(self._outdated, _NODES_PER_PAGE)):

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from functools import cache
 from itertools import count
 from typing import Any
 
@@ -96,28 +97,19 @@ if redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[3]) then
 end
 return {blocks, xor, used, full and 1 or 0}
 """
-# This script returns the IDs (tags) of the nodes that store each block of a prefix. Consecutive blocks are usually on the same
-# nodes, so the result is run-length encoded as (count, tags) pairs.
+# This script returns the IDs (tags) of the nodes that have reported each key. Consecutive blocks are usually on the same nodes,
+# or on none, so the result is run-length encoded as (count, tags) pairs.
 _LOOK_UP = """
 local found, before, same = {}, nil, 0
 for i, bucket in ipairs(KEYS) do
-  local tags = redis.call('HGET', bucket, string.sub(ARGV[1], i * 14 - 13, i * 14))
+  local tags = redis.call('HGET', bucket, string.sub(ARGV[1], i * 14 - 13, i * 14)) or ''
   if tags ~= before then
     if before then found[#found + 1] = same; found[#found + 1] = before end
     before, same = tags, 0
   end
-  if not tags then break end
   same = same + 1
 end
 if before then found[#found + 1] = same; found[#found + 1] = before end
-return found
-"""
-# This script returns the tags of each key, and does not stop at a key without any.
-_LOOK_UP_EACH = """
-local found = {}
-for i, bucket in ipairs(KEYS) do
-  found[i] = redis.call('HGET', bucket, string.sub(ARGV[1], i * 14 - 13, i * 14)) or ''
-end
 return found
 """
 # This Lua script lists a batch of a departed node's block keys, so that its directory entries can be deleted. KEYS[2] onward are
@@ -203,8 +195,11 @@ def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, f
     return InventoryDigest(blocks, xor), used, any(full for *_, full in answers)
 
 
-def lookup(keys: Sequence[BlockKey], *, one_server: bool, is_chain: bool = True) -> tuple[list[Script], list[list[int]]]:
-    """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers."""
+def lookup(keys: Sequence[BlockKey], *, one_server: bool, is_chain: bool = True) -> tuple[list[Script], list[list[int]]]:  # noqa: ARG001
+    """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers.
+
+    ``is_chain`` has no effect, because a sparse inventory leaves gaps in a chain.
+    """
     buckets: dict[int, list[bytes]] = defaultdict(list)
     positions: dict[int, list[int]] = defaultdict(list)
     for position, key in enumerate(keys):
@@ -212,25 +207,23 @@ def lookup(keys: Sequence[BlockKey], *, one_server: bool, is_chain: bool = True)
         group = 0 if one_server else partition
         buckets[group].append(bucket)
         positions[group].append(position)
-    source = _LOOK_UP if is_chain else _LOOK_UP_EACH
     scripts = [
-        Script(source, buckets[group], (b"".join(keys[position][:14] for position in positions[group]),)) for group in positions
+        Script(_LOOK_UP, buckets[group], (b"".join(keys[position][:14] for position in positions[group]),)) for group in positions
     ]
     return scripts, list(positions.values())
 
 
 def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[int]]) -> Iterator[frozenset[bytes]]:
-    """Decode a Redis lookup: for each key, yield the IDs (tags) of the nodes that store it, until a key that none stores."""
+    """Decode a Redis lookup: for each key, yield the IDs (tags) of the nodes that have reported it."""
     found: dict[int, frozenset[bytes]] = {}
+    split_once = cache(split)
     for answer, places in zip(answers, positions, strict=True):
         start = 0
         for same, tags in zip(answer[::2], answer[1::2], strict=True):
-            present = split(tags)
+            present = split_once(tags)
             found.update(dict.fromkeys(places[start : start + same], present))
             start += same
     for position in range(len(found)):
-        if position not in found:
-            return
         yield found[position]
 
 

@@ -28,7 +28,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/EraseScope": (_ADMIN, _ROUTER),
     "DaemonService/EvictPrompt": (_ADMIN, _ROUTER),
     "DaemonService/FetchBlocks": (_SIDECAR,),
-    "DaemonService/FindBlocks": (_ADMIN, _ROUTER),
+    "DaemonService/FindBlocks": (_ADMIN, _ROUTER, _SIDECAR),
     "DaemonService/FindValues": (_SIDECAR,),
     "DaemonService/GetLookups": (_ADMIN, _ROUTER),
     "DaemonService/GetStatus": (_ADMIN, _ROUTER, _SIDECAR),

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvferry.common.redact import redact
-from kvferry.control import Announce, Empty
+from kvferry.control import Announce
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
 from kvferry.kvstore.directory.placements import Holder
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.types import NodeAddress
 
 __all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
@@ -33,6 +34,7 @@ class GrpcDirectory:
         self._channel = rpc.connect(target)
         self._peer = f"directory at {target}"
         self._call_seconds = call_seconds
+        self._listing = Listing()
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
         try:
@@ -52,7 +54,13 @@ class GrpcDirectory:
         await rpc.call(self._channel, api.WITHDRAW, address, self._call_seconds, self._peer)
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
-        return await rpc.call(self._channel, api.LIST_NODES, Empty(), self._call_seconds, self._peer)
+        """Return the live nodes. They are transferred only if any has changed since the last call."""
+        known = self._listing
+        listing = await rpc.call(self._channel, LIST_CHANGED_NODES, known.version, self._call_seconds, self._peer)
+        if known.version and listing.version == known.version:
+            return known.nodes
+        self._listing = listing
+        return listing.nodes
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         return await rpc.call(self._channel, api.REPORT_INVENTORY, report, self._call_seconds, self._peer)

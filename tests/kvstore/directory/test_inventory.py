@@ -108,9 +108,9 @@ class InventoryMachine(RuleBasedStateMachine):
         assert not any(key in self.disk for key in self.disk.reported.unmarked), "keys on disk take no memory"
         stored = {event.key for event in self.pool.changes(-1).events} | set(self.disk.keys())
         for chain in CHAINS:
-            blocks = next((at for at, key in enumerate(chain) if key not in stored), len(chain))
-            assert [one.blocks for one in self.placements.locate(chain)] == [blocks] * bool(blocks)
-        assert len(self.placements) - sum(len(void.keys) for void in self.placements._invalidated) == len(stored)
+            listed = [key for holder in self.placements.locate_each(chain) for key in holder.keys]
+            assert listed == [key for key in chain if key in stored]
+        assert self.placements.report(InventoryReport(NODE)).blocks == len(stored)
 
     @invariant()
     def nothing_is_told_twice(self) -> None:

@@ -1,0 +1,70 @@
+"""Finds the peers that hold a prefix: the directory names them, and each says how far its match goes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import grpc.aio
+
+from kvferry.control import FindBlocks
+from kvferry.errors import KvferryError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.directory import Directory, Replica
+from kvferry.kvstore.directory.anchors import choose_lookup, find_last_anchor
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.types import NodeId
+
+_COUNT_SECONDS = 5.0
+
+
+async def locate_more(directory: Directory, keys: Sequence[BlockKey], num_stored: int, max_guesses: int) -> list[Replica]:
+    """Return the nodes that may have more of the prefix ``keys`` than the caller's ``num_stored`` blocks.
+
+    A sparse holder may have up to its next anchor, even if it promises no more than the caller has. Such holders are left out if
+    there are more than ``max_guesses``, as for a common system prompt, because asking a few of them would rarely pay.
+    """
+    indices = choose_lookup(keys, num_stored)
+    found = []
+    guesses = []
+    is_exact = True
+    for replica in await directory.locate([keys[index] for index in indices]):
+        num_found = min(replica.blocks, len(indices))
+        length = indices[num_found - 1] + 1
+        if length > num_stored:
+            found.append(Replica(replica.address, length, replica.is_sparse))
+            is_exact &= replica.is_sparse or num_found == len(indices) or indices[num_found] == length
+        elif replica.is_sparse:
+            guesses.append(Replica(replica.address, num_stored, is_sparse=True))
+    if not is_exact:  # A holder of an earlier release cannot be asked, but the directory has all of its keys.
+        replicas = await directory.locate(keys[num_stored:])
+        found = [Replica(each.address, num_stored + each.blocks, each.is_sparse) for each in replicas]
+    return found + guesses if len(guesses) <= max_guesses else found
+
+
+async def count_held(channel: grpc.aio.Channel, peer: NodeInfo, keys: Sequence[BlockKey], seconds: float) -> int:
+    """Ask a sparse holder how many leading ``keys`` it has in memory or on disk. Raises KvferryError."""
+    num_held = await rpc.call(channel, api.FIND_BLOCKS, FindBlocks(tuple(keys), disk=True), seconds, str(peer.address))
+    return min(num_held, len(keys))
+
+
+async def find_whole_holders(
+    directory: Directory, keys: Sequence[BlockKey], listing: Sequence[NodeInfo], max_asked: int
+) -> set[NodeId]:
+    """Return the nodes that have all of a prefix. Of those that might, ``max_asked`` are asked, and the rest are included."""
+    replicas = await locate_more(directory, keys, 0, 0)
+    min_length = (find_last_anchor(keys, len(keys)) or 0) + 1
+    holders = {each.address.node for each in replicas if each.blocks >= (min_length if each.is_sparse else len(keys))}
+    unsure = {each.address for each in replicas if each.address.node in holders and each.blocks < len(keys)}
+
+    async def check(peer: NodeInfo) -> None:
+        async with rpc.connect(peer.control) as channel:
+            try:
+                if await count_held(channel, peer, keys, _COUNT_SECONDS) < len(keys):
+                    holders.discard(peer.address.node)
+            except KvferryError:
+                return  # It could not take a copy either.
+
+    await asyncio.gather(*map(check, [peer for peer in listing if peer.address in unsure][:max_asked]))
+    return holders

@@ -1,0 +1,76 @@
+"""Decides whether a pool reports every key or only a few, and says why peers may miss its blocks. Pure; ``now`` is in seconds."""
+
+from __future__ import annotations
+
+import math
+
+from kvferry.common.backoff import double_delay
+from kvferry.kvstore.directory.placements import InventoryDigest
+
+# Every key is reported for this long after the last reader of an earlier release has left, so that its restart causes no resync.
+_LINGER_SECONDS = 30.0
+# A pool that a full directory has refused tries its older keys again after a delay, which doubles up to the maximum.
+_FIRST_RETRY_SECONDS = 2.0
+_MAX_RETRY_SECONDS = 300.0
+# Reports that have failed for less time are not announced, because they do so whenever the directory restarts.
+_FAILING_SECONDS = 5.0
+
+
+class Coverage:
+    """Follows the outcomes of a pool's reports.
+
+    Attributes:
+        has_unrelated_keys: Whether clients name the pool's blocks, and so may look up any of them alone.
+    """
+
+    def __init__(self) -> None:
+        self.has_unrelated_keys = False
+        self._takes_sparse = True
+        self._released_until = -math.inf
+        self._refusal = ""
+        self._retry_seconds = 0.0
+        self._retry_at = -math.inf
+        self._sparse_until = -math.inf
+        self._failure = ""
+        self._failing_since = math.inf
+
+    def is_sparse(self, now: float) -> bool:
+        """Return whether to report only a few keys of each prefix. That is also the first remedy for a full directory."""
+        return self._takes_sparse and (now < self._sparse_until or not self._wants_all(now))
+
+    def may_retry(self, now: float) -> bool:
+        """Return whether to report the keys again for which the directory had no room."""
+        return now >= self._retry_at
+
+    def note_response(self, digest: InventoryDigest, now: float) -> None:
+        self._takes_sparse = digest.takes_sparse
+        if digest.has_released_readers:
+            self._released_until = now + _LINGER_SECONDS
+
+    def note_success(self, now: float, *, is_complete: bool) -> None:
+        """Record that the directory agrees with the pool. ``is_complete`` says that no key is left to report or withheld."""
+        self._failing_since = math.inf
+        if is_complete and not (now < self._sparse_until and self._wants_all(now)):
+            self._refusal = ""
+            self._retry_seconds = 0.0
+
+    def note_refusal(self, why: str, now: float) -> None:
+        """Record that the directory is full."""
+        self._refusal = self._refusal or why
+        if not self.is_sparse(now):
+            self._sparse_until = now + _MAX_RETRY_SECONDS
+        if now >= self._retry_at:
+            self._retry_seconds = double_delay(self._retry_seconds, _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+        self._retry_at = now + self._retry_seconds
+
+    def note_failure(self, why: str, now: float) -> None:
+        if now < self._failing_since:
+            self._failing_since = now
+            self._failure = why
+
+    def explain(self, now: float) -> str:
+        """Return why the directory lacks some of the pool's blocks, or an empty string."""
+        return self._failure if now - self._failing_since >= _FAILING_SECONDS else self._refusal
+
+    def _wants_all(self, now: float) -> bool:
+        return self.has_unrelated_keys or now < self._released_until
