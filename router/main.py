@@ -20,6 +20,7 @@ from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files, tracing
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.lifeline import die_with_parent
+from kvferry.common.listeners import open_listener
 from kvferry.common.redact import redact
 from kvferry.config import RouterConfig
 from kvferry.control import Announce, Empty
@@ -168,11 +169,10 @@ def _listen(host: str, port: int, silent_seconds: float) -> socket.socket:
     Without TCP_NODELAY, the first event of a stream would wait 40 ms for the client to acknowledge the headers.
     """
     warn_if_local_name(host, "--host")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         if not 0 <= port < 1 << 16:
             raise OSError(errno.EINVAL, "the port must be between 0 and 65535")
-        listener = socket.create_server((host, port), family=family, backlog=1024)
+        listener = open_listener(host, port, backlog=1024)
         milliseconds = max(1, int(min(silent_seconds * 1e3, _MAX_USER_TIMEOUT_MS)))
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)  # connections inherit both
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
