@@ -177,7 +177,7 @@ def values_from_a_peer_swap_their_heads(split_chains, keys, heads):
     return {start: (keys[other], *chains[start][1:]) for start, other in zip(chains, reversed(chains), strict=True)}
 
 
-@_replaces("kvstore.daemon.order.exchange.parse_rows", r"stale value.*rule 2")
+@_replaces("kvstore.daemon.order.updates.parse_rows", r"stale value.*rule 2")
 def peers_ignore_changes(parse_rows, _):
     return parse_rows(b"")
 
