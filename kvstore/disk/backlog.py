@@ -30,6 +30,7 @@ class Backlog:
     def __init__(self, spared: int = 0, find_parent: Callable[[BlockKey], BlockKey | None] | None = None) -> None:
         self._find_parent = find_parent
         self._spared = spared
+        self._may_hold_back = True
         self.position = -1
         """The position in the pool's change log (journal) of the first event that this write queue has not processed."""
         self.missed = 0
@@ -56,6 +57,12 @@ class Backlog:
     def hold_back_none(self) -> None:
         """Turn off write-back caching, so that every queued block is written at once from now on."""
         self._spared = 0
+        self._may_hold_back = False
+
+    def hold_back(self, num_blocks: int) -> None:
+        """Change how many of the newest blocks are held back, unless write-back caching has been turned off."""
+        if self._may_hold_back:
+            self._spared = num_blocks
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
         """Update the queue of disk writes: add the blocks that the memory pool has stored, and drop those that it has evicted.

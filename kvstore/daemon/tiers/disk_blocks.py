@@ -112,9 +112,10 @@ class DiskBlocks:
         self._num_threads = num_threads
         self._has_arena = has_arena
         self._floors = floors
-        num_dirty = int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0
-        self._backlog = Backlog(num_dirty, lambda key: block.parent if (block := store.peek(key)) else None)
-        store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
+        self._dirty_fraction = _MAX_DIRTY_FRACTION if write is DiskWrite.BACK else 0.0
+        self._backlog = Backlog(0, lambda key: block.parent if (block := store.peek(key)) else None)
+        self._num_pool_blocks = -1
+        self._follow_growth()
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes), store.stored_layout)
         self._restores: dict[OwnerId, Restore] = {}
         self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
@@ -146,6 +147,7 @@ class DiskBlocks:
 
         The result is 0 while blocks are being restored from disk, so that writes wait for those reads.
         """
+        self._follow_growth()
         is_behind = self._apply_step()
         if self.state is not IndexState.OPEN or self._restores or not self._has_arena():
             return 0
@@ -544,6 +546,14 @@ class DiskBlocks:
         """Bring the disk index up to date with all blocks that the pool has cached and evicted, without yielding to the loop."""
         while self._apply_step():
             pass
+
+    def _follow_growth(self) -> None:
+        """Derive the number of dirty blocks from the memory that the pool has, which may never reach its full size."""
+        if self._num_pool_blocks != self.store.num_usable:
+            self._num_pool_blocks = self.store.num_usable
+            num_dirty = int(self._num_pool_blocks * self._dirty_fraction)
+            self._backlog.hold_back(num_dirty)
+            self.store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
 
     def _apply_step(self) -> bool:
         """Apply one batch of the pool's store and evict events to the disk index, and return whether more are pending."""

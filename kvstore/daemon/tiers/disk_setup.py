@@ -26,8 +26,7 @@ def open_files(store: Store, drives: Drives, directories: Sequence[Path], nbytes
 def create_index(store: Store, num_slots: int) -> DiskIndex:
     """Create an empty disk index, in which a tenant's quota is the same fraction of the disk as it is of memory."""
     num_blocks = store.layout.blocks
-    limits = store.ask(lambda pool, _: pool.quotas.limits)
-    quotas = {tenant_of(namespace): limit * num_slots // num_blocks for namespace, limit in limits.items()}
+    quotas = {tenant_of(namespace): limit * num_slots // num_blocks for namespace, limit in store.quotas.items()}
     shape = store.ask(lambda pool, _: pool.policy.class_shape)
     lifetimes = Lifetimes(shape, num_slots, num_blocks) if shape and num_slots else None
     return DiskIndex(num_slots, (), quotas, (), lifetimes)

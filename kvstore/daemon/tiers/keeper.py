@@ -191,13 +191,15 @@ class Keeper:
         try:
             pool.pin((key,), saved.pin)
         except OutOfBlocksError as error:
+            # The limit of hard pins rises as the store grows. It evicts nothing until then, and the next pass tries again.
+            if self._store is not None and self._store.is_growing:
+                return
             log.warning("restoring a hard pin as a soft one: %s", logs.shown(key=key.hex(), why=error.why))
             pool.pin((key,), Pin.SOFT)
 
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
-        limits = store.ask(lambda pool, _: pool.quotas.limits)
         room = len(index.slots)
-        quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in limits.items()}
+        quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in store.quotas.items()}
         retained = self._retained.trim(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
         levels = dict.fromkeys(retained, Keep.RETAINED)
         levels.update((each, Keep.PINNED) for key, saved in self._pins.items() for each in (key, *saved.tail))
@@ -219,11 +221,12 @@ class Keeper:
             keys = _find_chain(index, key)
             saved = self._pins.get(key)
             if keys and saved:
+                must_retry = saved.pin is Pin.HARD or store.is_growing
                 # Loading this pinned prefix from disk into memory fails if the engine has detached from the pool. Ignore the
                 # error, because the load is then retried later.
                 with contextlib.suppress(KvferryError):
                     await self._restore(store, index, keys, saved)
-                if store.count_prefix(keys) < len(keys) and (saved.pin is Pin.HARD or not self._node.serves(store)):
+                if store.count_prefix(keys) < len(keys) and (must_retry or not self._node.serves(store)):
                     continue
             pending.remove(key)
 
