@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -16,6 +17,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.common.supervisor import restarting
 from kvferry.common.values import format_size
 from kvferry.common.waiting import wait_for_event
+from kvferry.config import DaemonConfig
 from kvferry.errors import KvferryError, MemoryUnavailableError, Stage, Where
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -52,10 +54,11 @@ class Growth:
         on_change: Called when the result of :meth:`explain` may have changed.
     """
 
-    def __init__(self, name: str, backing: Backing, size: int, page_bytes: int, *, is_auto: bool) -> None:
+    def __init__(self, config: DaemonConfig, backing: Backing, size: int, page_bytes: int, *, is_auto: bool) -> None:
         self.is_attached: Callable[[], bool] = lambda: True
         self.on_change: Callable[[], None] = lambda: None
-        self._name = name
+        self._name = config.node
+        self._quotas = config.quota
         self._backing = backing
         self._size = size
         self._page_bytes = page_bytes
@@ -208,8 +211,13 @@ class Growth:
             self.on_change()
 
     def _publish(self) -> None:
-        if self._store is not None:
-            self._store.grow(self.num_usable, is_growing=self._obstacle is None)
+        if (store := self._store) is None:
+            return
+        store.grow(self.num_usable, is_growing=self._obstacle is None)
+        # A tenant's percentage refers to the size that the store can be expected to have.
+        expected = store.layout if store.is_growing else replace(store.layout, blocks=self.num_usable)
+        limits = {quota.namespace: quota.blocks(expected) for quota in self._quotas}
+        store.ask(lambda pool, _: pool.quotas.limits.update(limits))
 
     def _describe_stop(self, obstacle: Room) -> str:
         num_mebibytes = self._stripes.count_bytes(self._registered) >> 20

@@ -113,7 +113,7 @@ class PoolMemory:
             self._backing = ArenaBacking(
                 arena, config.arena_dir, nodes, lambda: self._regions, self._register_anew, count_staging
             )
-            self.growth = Growth(config.node, self._backing, arena.size, arena.page_bytes, is_auto=may_shrink)
+            self.growth = Growth(config, self._backing, arena.size, arena.page_bytes, is_auto=may_shrink)
 
     @property
     def adapters(self) -> Adapters:
@@ -176,6 +176,7 @@ class PoolMemory:
             checks,
             policy,
             quotas,
+            num_usable=self.growth.num_usable if self.growth else None,
         )
         engine = self._open_engine(node, Identity(address, layout, fingerprint), regions, config.path, checks)
         with contextlib.ExitStack() as stack:

@@ -164,7 +164,7 @@ class StoreSession(PoolSession):
                 return await super().stay_attached(socket_dir, self.worker, locate)
 
     async def open_pool(self, socket_dir: Path) -> Path:
-        request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self.spec.tp_rank)
+        request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self.spec.tp_rank, supports_growth=True)
         if self._sharing is not None and self.worker.engine_id:
             request = self._sharing.build_request()
         pool = await request_pool(socket_dir, api.OPEN_POOL, request)

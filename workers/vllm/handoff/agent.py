@@ -101,6 +101,7 @@ class TransferAgent(Runtime):
             store.obstacle,
             worker.pci_address,
             store.is_block_major,
+            supports_growth=True,
         )
         self.num_requests = 0  # Each step updates this count of the engine's unfinished requests.
         # The rank's state for split prefill, in which the decode instance computes a prompt's end. It is created on first use.

@@ -1,0 +1,240 @@
+"""Real sidecars and clients on stores that take their memory in the background. The kernel says what is allocated."""
+
+import contextlib
+import errno
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from kvferry import Client
+from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
+from kvferry.kvstore import arena as arenas
+from kvferry.kvstore.auto_sizes import size_store
+from kvferry.kvstore.daemon.pools.backing import ArenaBacking
+from kvferry.kvstore.growth import Limit
+from kvferry.router.admin.health import list_node_warnings
+from kvferry.transfer.regions import Regions
+from tests.kvstore.test_auto_sizes import make_host
+from tests.workers import conftest
+from tests.workers.conftest import SPEC, random_kv, wait_until
+
+MIB = 1 << 20
+BLOCK_BYTES = SPEC.layout.block_bytes
+connect = conftest.connect
+
+
+def measure_arenas():
+    """Return the bytes that the kernel has allocated to each arena of this process, by inode."""
+    sizes = {}
+    for path in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            status = path.stat()
+            if "kvferry-arena" in str(path.readlink()):
+                sizes[status.st_ino] = status.st_blocks * 512
+    return sizes
+
+
+@pytest.fixture
+def host(monkeypatch):
+    """A host with ``total`` bytes for new arenas. Stores start with 1 MiB, and grow further only while ``may_grow`` is set."""
+    earlier = measure_arenas()
+    host = SimpleNamespace(total=1 << 40, may_grow=threading.Event())
+    host.measure = lambda: sum(nbytes for inode, nbytes in measure_arenas().items() if inode not in earlier)
+    host.may_grow.set()
+    reserve = ArenaBacking.reserve
+
+    def read_limits(*_):
+        num_used = host.measure()
+        return [Limit("the host's memory", host.total, host.total - num_used, num_used)]
+
+    def reserve_when_allowed(backing, ranges):
+        while ranges[0].start and not (backing._is_closed or host.may_grow.wait(0.005)):
+            pass
+        reserve(backing, ranges)
+
+    monkeypatch.setattr(ArenaBacking, "reserve", reserve_when_allowed)
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.backing.read_limits", read_limits)
+    monkeypatch.setattr("kvferry.kvstore.growth._FIRST_STEP_BYTES", MIB)
+    monkeypatch.setattr("kvferry.kvstore.growth._MIN_STEP_BYTES", MIB // 8)
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.growth._MIN_RETRY_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.growth._MAX_RETRY_SECONDS", 0.02)
+    return host
+
+
+def put(client, seed, nbytes):
+    """Put a prompt of about ``nbytes``, and return a function that says whether all of it can be read back."""
+    num_tokens = nbytes // BLOCK_BYTES * SPEC.block_tokens
+    tokens = [seed] * num_tokens
+    kv = random_kv(num_tokens, seed=seed)
+    client.put(tokens, kv)
+
+    return lambda: np.array_equal(client.get(tokens), kv)
+
+
+def count_bytes(sidecar):
+    return sidecar.status("store0").pool.total * BLOCK_BYTES
+
+
+def list_warnings(sidecar):
+    return [warning for warning in list_node_warnings(sidecar.status().info) if "the store" in warning]
+
+
+def test_first_put_needs_only_the_first_step_of_the_store(host, start_sidecar, connect):
+    host.may_grow.clear()
+    sidecar = start_sidecar(store_bytes="8GiB")
+    assert put(connect(sidecar=sidecar), 1, 32 << 10)()
+    assert host.measure() < 3 * MIB
+    assert not list_warnings(sidecar)
+
+
+def test_put_waits_for_a_growing_store_instead_of_evicting(host, start_sidecar, connect):
+    host.may_grow.clear()
+    sidecar = start_sidecar(store_bytes="16MiB")
+    client = connect(sidecar=sidecar)
+    prompts = [put(client, 1, MIB * 3 // 4)]
+    store = sidecar.node.order.pools[-1]._node.store_or_none
+    with ThreadPoolExecutor(2) as threads, contextlib.ExitStack() as stack:
+        stack.callback(host.may_grow.set)
+        waiting = [threads.submit(put, client, 2, MIB * 3 // 4), threads.submit(put, client, 3, 4 * MIB)]
+        wait_until(lambda: store.num_refusals > 3)
+        assert prompts[0]()
+        assert not any(each.done() for each in waiting)
+        host.may_grow.set()
+        prompts += [each.result() for each in waiting]
+    assert all(is_stored() for is_stored in prompts)
+
+
+def test_store_that_lacks_memory_warns_works_as_a_smaller_one_and_grows_when_memory_returns(host, start_sidecar, connect):
+    host.total = 4 * MIB
+    sidecar = start_sidecar(store_bytes="12MiB")
+    client = connect(sidecar=sidecar)
+    put(client, 0, MIB)
+    [warning] = wait_until(lambda: list_warnings(sidecar))
+    assert "has only 3 of its 12 MiB, because too little is left of the host's memory" in warning
+    assert all(put(client, seed, MIB)() for seed in range(1, 8))
+    assert host.measure() < host.total
+    host.total = 1 << 30
+    wait_until(lambda: count_bytes(sidecar) == 12 * MIB)
+    assert not list_warnings(sidecar)
+
+
+def test_full_mount_is_a_warning_and_no_sigbus(host, start_sidecar, connect, monkeypatch):
+    allocate = os.posix_fallocate
+
+    def allocate_until_full(fd, offset, nbytes):
+        if host.measure() > 3 * MIB:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        allocate(fd, offset, nbytes)
+
+    monkeypatch.setattr(os, "posix_fallocate", allocate_until_full)
+    sidecar = start_sidecar(store_bytes="12MiB")
+    client = connect(sidecar=sidecar)
+    assert put(client, 0, MIB)()
+    assert "No space left on device" in wait_until(lambda: list_warnings(sidecar))[0]
+    assert all(put(client, seed, MIB)() for seed in range(1, 5))
+    wait_until(lambda: host.measure() <= 3 * MIB)
+
+
+def test_store_uses_only_what_the_nics_have_registered(host, start_sidecar, connect, monkeypatch):
+    registered = []
+
+    def extend(_, region, ranges):
+        if sum(registered) >= 2 * MIB:
+            raise PeerUnavailableError("cannot register memory")
+        registered.extend(nbytes for _, nbytes in ranges)
+
+    monkeypatch.setattr(Regions, "extend", extend)
+    sidecar = start_sidecar(store_bytes="12MiB")
+    assert put(connect(sidecar=sidecar), 0, MIB)()
+    assert "an RDMA device refuses" in wait_until(lambda: list_warnings(sidecar))[0]
+    assert MIB < count_bytes(sidecar) <= sum(registered)
+
+
+def test_three_engines_that_start_at_once_on_one_gpu_end_at_half_of_the_host(host, start_sidecar, tmp_path, monkeypatch, caplog):
+    host.total = 64 * MIB
+    root = make_host(tmp_path / "host", total=64, num_gpus=1, unit=MIB)
+    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.size_store", partial(size_store, root=root))
+    caplog.set_level("INFO", "kvferry.kvstore.daemon.pools.growth")
+    sidecars = [start_sidecar(store_bytes="auto") for _ in range(3)]
+    host.may_grow.clear()
+    with contextlib.ExitStack() as stack:
+        for sidecar in sidecars:
+            assert put(stack.enter_context(Client(SPEC, sidecar.path)), 1, 32 << 10)()
+        host.may_grow.set()
+        wait_until(lambda: caplog.text.count("have half of the host's memory") >= 3)
+        assert 0.48 < host.measure() / host.total < 0.52
+
+
+def test_incomplete_store_moves_its_memory_for_another_layout(host, start_sidecar):
+    host.total = 4 * MIB
+    sidecar = start_sidecar(store_bytes="12MiB")
+    with Client(None, sidecar.path) as client:
+        client.put_value("key", b"secret" * 1000)
+        wait_until(lambda: list_warnings(sidecar))
+    with Client(SPEC, sidecar.path, replace=True) as client:
+        assert put(client, 1, 2 * MIB)()
+        assert host.measure() < host.total
+
+
+def test_write_back_follows_the_size_that_the_store_has_reached(host, start_sidecar, connect, tmp_path):
+    host.total = 2 * MIB
+    sidecar = start_sidecar(store_bytes="64MiB", disk_dir=tmp_path / "disk", disk_bytes="16MiB", disk_write="back")
+    client = connect(sidecar=sidecar)
+    put(client, 0, MIB)
+    wait_until(lambda: list_warnings(sidecar))
+    put(client, 1, MIB * 5 // 8)
+    wait_until(lambda: (disk := sidecar.status("store0").disk) and disk.blocks)
+
+
+def test_released_engine_gets_a_store_that_has_all_its_memory(host, start_sidecar, attach):
+    host.may_grow.clear()
+    attach(start_sidecar(store_bytes="8MiB"))
+    assert host.measure() >= 8 * MIB
+
+
+@pytest.mark.parametrize("total", [4 * MIB, 64 * MIB])
+def test_released_engine_waits_for_a_growing_store_and_is_refused_a_short_one(host, start_sidecar, attach, total):
+    host.total = total
+    host.may_grow.clear()
+    sidecar = start_sidecar(store_bytes="8MiB")
+    with Client(SPEC, sidecar.path) as client:
+        put(client, 1, 32 << 10)
+    wait_until(lambda: not sidecar.status("store0").info.worker)
+    with ThreadPoolExecutor(1) as threads:
+        attaching = threads.submit(attach, sidecar)
+        wait_until((sidecar.path / "progress").exists)
+        assert not attaching.done()
+        host.may_grow.set()
+        if total < 8 * MIB:
+            with pytest.raises(MemoryUnavailableError, match="needs the whole store"):
+                attaching.result()
+        else:
+            attaching.result()
+            assert host.measure() >= 8 * MIB
+
+
+def test_worker_sees_and_prefaults_only_what_the_sidecar_has_reserved():
+    owner = arenas.create_sparse_arena(1 << 40, None)
+    worker = arenas.Arena(os.open(f"/proc/self/fd/{owner.fd}", os.O_RDWR), owner.size, arenas.ArenaKind.ATTACHED)
+    ranges = [range(MIB), range(1 << 39, (1 << 39) + MIB)]
+
+    def count_mapped():
+        smaps = Path("/proc/self/smaps").read_text().partition(f"\n{worker.array.ctypes.data:x}-")[2]
+        return int(smaps.partition("\nRss:")[2].split()[0]) << 10
+
+    with contextlib.closing(worker):
+        with contextlib.closing(owner):
+            worker.touch()
+            assert not worker.is_backed(0, 1)
+            owner.reserve(ranges, (), lambda: False)
+            assert all(arena.is_backed(each.start, each.stop) for each in ranges for arena in (owner, worker))
+            assert not worker.is_backed(0, MIB + 1)
+            wait_until(lambda: count_mapped() >= 2 * MIB)
+            assert os.fstat(owner.fd).st_blocks * 512 <= 4 * MIB
+        assert not worker.is_backed(2 * MIB, 3 * MIB)
