@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import Executor
 from enum import IntEnum
 from functools import partial
-from itertools import islice, takewhile
+from itertools import takewhile
 
 from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
@@ -40,7 +40,9 @@ from kvferry.kvstore.disk.rows import Slots, list_keys
 from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.order.stamps import MIN_STAMP
+from kvferry.kvstore.pool.changes import get_journal_position
 from kvferry.kvstore.pool.journal import Changes, Removal, Stored
+from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.kvstore.value_heads import read_version, write_stamp
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
@@ -121,7 +123,7 @@ class DiskBlocks:
         self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
         # The keys of blocks that were cached in memory again while the disk still had a copy. Each copy is due to be checked for
         # corruption instead of being rewritten.
-        self._unverified: dict[BlockKey, None] = {}
+        self._unverified = create_key_map()
         # Disk records that have been removed, but could reappear after a crash because the removal has not been synced yet. Data
         # that a client has deleted could reappear with them. Only the first block of each KV prefix or put_value() entry is
         # tracked.
@@ -172,7 +174,7 @@ class DiskBlocks:
         A newly cached block may already have a copy on disk. When there is nothing to write, some of those copies are verified
         instead.
         """
-        await self._catch_up()
+        await self.catch_up()
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
             await self._sync()
         if self._unverified and not self._backlog.num_due:
@@ -268,7 +270,7 @@ class DiskBlocks:
             nonlocal num_reported
             self._apply_journal()
             for key in keys[num_reported : restore.num_ready]:
-                self._unverified.pop(key, None)
+                self._unverified.pop(key)
             num_reported = restore.num_ready
             came(len(held.blocks), restore.num_ready)
 
@@ -315,6 +317,7 @@ class DiskBlocks:
 
     async def delete(self, keys: Collection[BlockKey]) -> int:
         """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
+        await self.catch_up()
         self._apply_journal()
         found = list[BlockKey]()
         num_removed = 0
@@ -377,6 +380,15 @@ class DiskBlocks:
         self._updates.append(self._buffers.clear)
         await self._sync()
 
+    async def catch_up(self) -> None:
+        """Update the disk index with the blocks that the pool has cached and evicted, yielding to the event loop between batches.
+
+        Call this before an update that cannot yield, so that a large backlog of events does not stall the loop.
+        """
+        end = self.store.position
+        while self._apply_step() and get_journal_position(self._backlog.position) < end:  # noqa: ASYNC110 - it yields, and waits for nothing
+            await asyncio.sleep(0)
+
     async def buffers_free(self) -> None:
         """Wait until no thread uses an I/O buffer. The reads of an aborted restore may still do so after it has returned."""
         await in_own_thread(self._buffers.wait_until_free)
@@ -421,9 +433,9 @@ class DiskBlocks:
                 del self._unsynced[key]
 
     async def _verify_batch(self) -> None:
-        keys = list(islice(self._unverified, self._buffers.slots))
+        keys = self._unverified.list_oldest(self._buffers.slots)
         for key in keys:
-            del self._unverified[key]
+            self._unverified.pop(key)
         await self._verify(keys)
 
     async def _verify(self, keys: Sequence[BlockKey]) -> None:
@@ -516,7 +528,7 @@ class DiskBlocks:
 
         Blocks that left the memory pool during the write get no record. Return the number of records saved.
         """
-        await self._catch_up()
+        await self.catch_up()
         self._apply_journal()
         written = [
             self.index.set_checksum(record, checksum)
@@ -533,18 +545,12 @@ class DiskBlocks:
         self._written += len(written)
         return len(written)
 
-    async def _catch_up(self) -> None:
-        """Update the disk index with the blocks that the pool has cached and evicted, yielding to the event loop between batches.
-
-        Call this before an update that cannot yield, so that a large backlog of events does not stall the loop.
-        """
-        end = self.store.position
-        while self._apply_step() and self._backlog.position < end:  # noqa: ASYNC110 - it yields, and waits for nothing
-            await asyncio.sleep(0)
-
     def _apply_journal(self) -> None:
-        """Bring the disk index up to date with all blocks that the pool has cached and evicted, without yielding to the loop."""
-        while self._apply_step():
+        """Bring the disk index up to date with all blocks that the pool has cached and evicted, without yielding to the loop.
+
+        A disk that opens beside a full pool must also list all its blocks. Nothing depends on that, so it is left to the writers.
+        """
+        while get_journal_position(self._backlog.position) != self.store.position and self._apply_step():
             pass
 
     def _follow_growth(self) -> None:
@@ -579,10 +585,10 @@ class DiskBlocks:
         for event in changes.events:
             if isinstance(event, Stored):
                 if self.index.use(event.key):
-                    self._unverified[event.key] = None
+                    self._unverified.put(event.key)
                     on_disk.add(event.key)
                 continue
-            self._unverified.pop(event.key, None)
+            self._unverified.pop(event.key)
             if event.key in self._unwritten:
                 changed.add(event.key)
             if event.why is Removal.ASKED:
