@@ -66,7 +66,7 @@ class Keeper:
         self._index: DiskIndex | None = None
         self._unrestored: list[BlockKey] = []
         self._retained = RetainedPrefixes()
-        self._levels: dict[BlockKey, Keep] = {}
+        self._pinned_on_disk: set[BlockKey] = set()
         self._wakeup = asyncio.Event()
         # Set when the next write of the file of pinned prefixes has finished. Each write installs a fresh event as it starts, so
         # that a caller who changes a pin during a write waits for the following one, which includes that change.
@@ -129,7 +129,8 @@ class Keeper:
         if (store := self._node.store_or_none) is None:
             return
         if self._disk.index() is None:
-            self._retained.trim(self._node.clock.now(), _MAX_WAITING_BLOCKS, {})
+            tenants = store.ask(lambda pool, _: pool.quotas.limits)
+            self._retained.drop_excess(self._node.clock.now(), _MAX_WAITING_BLOCKS, dict.fromkeys(tenants, _MAX_WAITING_BLOCKS))
         if store is not self._store:
             await self._load(store)
         if store is not self._store or store is not self._node.store_or_none or (index := self._disk.index()) is None:
@@ -151,7 +152,7 @@ class Keeper:
 
     async def _load(self, store: Store) -> None:
         self._pins = {}
-        self._levels = {}
+        self._pinned_on_disk = set()
         self._unrestored = []
         if not (paths := await self._find_files(store)):
             return
@@ -200,13 +201,14 @@ class Keeper:
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
         room = len(index.slots)
         quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in store.quotas.items()}
-        retained = self._retained.trim(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
-        levels = dict.fromkeys(retained, Keep.RETAINED)
-        levels.update((each, Keep.PINNED) for key, saved in self._pins.items() for each in (key, *saved.tail))
-        self._disk.keep(self._levels.keys() - levels.keys(), Keep.NORMAL)
-        for level in (Keep.PINNED, Keep.RETAINED):
-            self._disk.keep([key for key, each in levels.items() if each is level and self._levels.get(key) is not level], level)
-        self._levels = levels
+        self._retained.drop_excess(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
+        pinned = {each for key, saved in self._pins.items() for each in (key, *saved.tail)}
+        newly_pinned = pinned - self._pinned_on_disk
+        changed = (self._retained.take_changed() | self._pinned_on_disk) - pinned
+        self._disk.keep([key for key in changed if key not in self._retained], Keep.NORMAL)
+        self._disk.keep(newly_pinned, Keep.PINNED)
+        self._disk.keep([key for key in changed if key in self._retained], Keep.RETAINED)
+        self._pinned_on_disk = pinned
 
     async def _restore_all(self) -> None:
         """Read the prefixes that were pinned before a restart from disk into memory, and pin them again.
