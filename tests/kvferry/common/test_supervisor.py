@@ -34,6 +34,7 @@ OWNED = {
     "router.admin.control.erasing:_follow",
     "router.backends.proxy.aborts.tracker:AbortTracker._end_at_instance",
     "router.backends.proxy.backend:ProxyBackend._watch_absent",
+    "router.backends.proxy.kv_events:CacheMirror._await_disconnect",
     "router.backends.proxy.kv_events:CacheMirror._read_events",
     "router.backends.proxy.kv_events:CacheMirror._subscribe",
     "router.backends.proxy.mirrors.feed:FeedMirror._subscribe",
