@@ -168,8 +168,20 @@ async def test_continuous_audit_evicts_stored_kv_that_was_corrupted_before_it_wa
     await wait_until_stored(fleet, prompt)
     async with audited(fleet, "wrong"):
         assert "kvferry_audit" not in str(await fleet.router.complete(prompt, max_tokens=2))
-    [warning] = [each["message"] for each in call(fleet.url, "GetCluster")["warnings"] if "audit" in each["message"]]
+    *_, warning = [each["message"] for each in call(fleet.url, "GetCluster")["warnings"] if "audit" in each["message"]]
     assert f"prefill, rank 1, {LAYER}, block 1" in warning
+    async with audited(fleet, "right"):
+        assert await fleet.router.generate([prompt]) == expected_tokens(fleet.model, [prompt])
+
+
+async def test_one_wrongly_computed_prompt_is_evicted_and_its_instance_stays(fleet):
+    [prompt] = make_prompts("miscomputed", 1, 100)
+    fault = planting(fleet.prefill, "weights", "model.layers.1.input_layernorm", is_once="yes")
+    async with fault, audited(fleet, "wrong"):
+        await fleet.router.complete(prompt, max_tokens=2)
+    warnings = [each["message"] for each in call(fleet.url, "GetCluster")["warnings"]]
+    assert any("not withdrawn: it was wrong on 1 independent prompt" in each for each in warnings), warnings
+    assert not any("cache_feed" in each for each in warnings)
     async with audited(fleet, "right"):
         assert await fleet.router.generate([prompt]) == expected_tokens(fleet.model, [prompt])
 

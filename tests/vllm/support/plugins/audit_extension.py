@@ -83,11 +83,12 @@ def _start_with_a_new_baseline(watcher):
 
 
 class AuditExtension(TrainerExtension):
-    def plant(self, kind="", layer="", position=0, rank=0, when="received"):
+    def plant(self, kind="", layer="", position=0, rank=0, when="received", is_once=""):
         """Damage one block of a layer in each prompt that was "received", "loaded", or "computed" and is about to be stored.
 
         The kind "weights" instead computes prompts with the ``layer``'s parameters negated. A "computed" fault ends with the
-        first cache hit, so that only what the caches have kept differs from a recomputation.
+        first cache hit, so that only what the caches have kept differs from a recomputation. With ``is_once``, "weights" ends
+        after one step.
         """
         runner = self.model_runner
         connector = get_kv_transfer_group()
@@ -116,6 +117,7 @@ class AuditExtension(TrainerExtension):
                 self._negate(layer)  # Only within the step, so that the connector's checks of the weights see no change.
                 output = execute(step, *args, **kwargs)
                 self._negate(layer)
+                is_active = not is_once
                 return output
             pending.extend(each.block_ids for each in new if is_active and kind != "weights")
             if when != "computed":
