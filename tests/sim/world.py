@@ -18,6 +18,7 @@ from kvferry.errors import KvferryError, Reason, Stage
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.kvstore.daemon.membership.announcer import CHECK_SECONDS, TTL_SECONDS
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.directory.anchors import is_anchor, is_start
 from kvferry.layout import DType
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.reference.backend import ReferenceBackend
@@ -491,14 +492,21 @@ class World:
         return True
 
     def _located(self) -> bool:
-        """What the directory knows is what the nodes have (I6)."""
+        """The directory has the first keys and the anchors of what the nodes store, and nothing that they lack (I6)."""
         stored = {
-            host.node.address: {event.key for event in host.node.store_or_none.changes(-1).events}
+            host.node.address: host.node.store_or_none.changes(-1).events
             for host in self.hosts.values()
             if host.node is not None and host.node.store_or_none is not None
         }
-        known = {address: set(inventory.keys) for address, inventory in self._listed._placements._inventories.items()}
-        return {address: keys for address, keys in known.items() if keys} == {node: keys for node, keys in stored.items() if keys}
+        placements = self._listed._placements
+        for address, inventory in placements._inventories.items():
+            events = stored.get(address, ())
+            keys = [event.key for event in events]
+            listed = {key for holder in placements.locate_each(keys) if holder.address == address for key in holder.keys}
+            needed = {event.key for event in events if is_anchor(event.key) or is_start(event.key, event.parent)}
+            if len(listed) != inventory.num_keys or not needed <= listed:
+                return False
+        return all(address in placements._inventories for address, events in stored.items() if events)
 
     def _shown(self) -> str:
         """Who holds blocks."""

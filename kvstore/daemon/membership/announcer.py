@@ -9,13 +9,16 @@ from contextlib import suppress
 from typing import cast
 
 from kvferry.common.backoff import double_delay
+from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.supervisor import essential, restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
-from kvferry.keys import BlockKey
+from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.directory.contents import Contents
+from kvferry.kvstore.directory.coverage import Coverage
+from kvferry.kvstore.directory.sparse_contents import SparseContents
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
@@ -105,7 +108,7 @@ class Reporter:
     """Reports a pool's stored blocks to the directory. ``content()`` returns them, or None until a worker has set the pool up.
 
     An unreachable directory is logged once and retried indefinitely. All blocks are reported again if the pool changes its model
-    or layout, or if the directory's digest of the pool's keys differs from the local one.
+    or layout, if the directory's digest of the pool's keys differs from the local one, or if readers need more or fewer keys.
     """
 
     def __init__(self, directory: Directory, address: NodeAddress, content: Callable[[], Store | Tiers | None]) -> None:
@@ -113,7 +116,8 @@ class Reporter:
         self._address = address
         self._content = content
         self._followed: Store | Tiers | None = None
-        self._contents: Contents | None = None
+        self._contents: Contents | SparseContents | None = None
+        self._coverage = Coverage()
         self._is_failing = False
         self._num_joins = 0
         # The earliest time for the next report to the directory. The pool's bounded logs of stored and evicted blocks are still
@@ -121,6 +125,15 @@ class Reporter:
         self._report_at = 0.0
         self._check_at = 0.0
         self._mismatch_at = float("-inf")
+
+    def explain(self) -> str:
+        """Return why the directory lacks some of the pool's blocks, or an empty string. Call this on the event loop."""
+        return self._coverage.explain(asyncio.get_running_loop().time())
+
+    def note_write(self, key_salt: str, fingerprint: Fingerprint) -> None:
+        """Note how a client derives its keys. Those of named blocks need not form prefixes, except that SGLang's do."""
+        if key_salt.startswith(NAMED_SALT) and not may_have_extras(fingerprint):
+            self._coverage.has_unrelated_keys = True
 
     @restarting("the reporting of stored blocks")
     async def run(self) -> None:
@@ -135,6 +148,8 @@ class Reporter:
         now = asyncio.get_running_loop().time
         if (contents := await self._open_contents()) is None:
             return _REPORT_SECONDS
+        if isinstance(contents, SparseContents) and self._coverage.may_retry(now()):
+            contents.selection.is_restricted = False
         if contents.has_work:
             contents.step()
         # If this sidecar had to register with the cluster directory again, the directory may have lost its list of this sidecar's
@@ -160,25 +175,31 @@ class Reporter:
                 return _REPORT_SECONDS
         return min(_REPORT_SECONDS, max(_MIN_PAUSE_SECONDS, self._report_at - now())) if self._report_at > now() else 0.0
 
-    async def _open_contents(self) -> Contents | None:
+    async def _open_contents(self) -> Contents | SparseContents | None:
         if (content := self._content()) is None:
             return None
         pool = cast("Store", content.pool) if isinstance(content, Tiers) else content
+        blocks = pool.ask(lambda blocks, _: blocks) if isinstance(pool, Store) else pool
         if isinstance(self._directory, EmbeddedDirectory):
             if isinstance(content, Tiers) and len(content.disk.slots) > _MAX_SLOTS_IN_OWN_DIRECTORY:
                 content = pool
-            is_new_and_large = self._followed is None and pool.counts().total > _MAX_BLOCKS_WITHOUT_READER
+            is_new_and_large = self._followed is None and len(blocks.slots) > _MAX_BLOCKS_WITHOUT_READER
             if is_new_and_large and not await self._has_reader():
                 return None
-        if content is not self._followed or self._contents is None:
+        is_sparse = self._coverage.is_sparse(asyncio.get_running_loop().time())
+        if content is not self._followed or not isinstance(self._contents, SparseContents if is_sparse else Contents):
             self._followed = content
-            self._contents = Contents(self._address, pool, content.disk if isinstance(content, Tiers) else None)
+            disk = content.disk if isinstance(content, Tiers) else None
+            if is_sparse:
+                self._contents = SparseContents(self._address, pool, blocks, disk)
+            else:
+                self._contents = Contents(self._address, pool, disk)
         return self._contents
 
     async def _has_reader(self) -> bool:
         return any(node.worker and node.address != self._address for node in await self._directory.nodes())
 
-    async def _report(self, contents: Contents) -> float:
+    async def _report(self, contents: Contents | SparseContents) -> float:
         """Send the directory one report of stored and evicted blocks, and return the seconds until another may follow."""
         now = asyncio.get_running_loop().time
         report = contents.inventory.report()
@@ -189,15 +210,24 @@ class Reporter:
             if not self._is_failing:
                 log.warning("cannot report the block inventory, retrying: %s", error)
             self._is_failing = True
-            return CHECK_SECONDS if isinstance(error, OverloadedError) else _REPORT_SECONDS
+            if isinstance(error, OverloadedError):
+                return self._make_room(contents, error)
+            self._coverage.note_failure(f"reports to the directory fail: {error}", now())
+            return _REPORT_SECONDS
         latency = now() - started
         if self._is_failing:
             log.info("inventory reporting resumed")
         self._is_failing = False
-        if not contents.inventory.confirm(report, digest):
+        self._coverage.note_response(digest, now())
+        if contents.inventory.confirm(report, digest):
+            if now() - self._mismatch_at >= CHECK_SECONDS or _is_complete(contents):
+                self._coverage.note_success(now(), is_complete=_is_complete(contents))
+        else:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
+            if is_repeat:
+                self._coverage.note_failure("the directory keeps losing the blocks that are reported to it", now())
             # The directory's digest of this pool's keys is wrong, so all keys must be resent. A directory that does not list this
             # node ignores every resend, so pause to avoid a busy loop. Pause if a resend fails at its first report (report.anew),
             # and also if mismatches repeat, because an empty first report matches even when it is ignored.
@@ -206,6 +236,14 @@ class Reporter:
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:
             return 0.0
         return await self._choose_pause(latency, (report.stored or report.removed)[0])
+
+    def _make_room(self, contents: Contents | SparseContents, error: OverloadedError) -> float:
+        """Report less to a directory that is full, and return the seconds until the next report."""
+        now = asyncio.get_running_loop().time()
+        self._coverage.note_refusal(str(error), now)
+        if isinstance(contents, SparseContents):
+            contents.selection.make_room()
+        return _REPORT_SECONDS if self._coverage.is_sparse(now) else CHECK_SECONDS
 
     async def _choose_pause(self, latency: float, key: BlockKey) -> float:
         """Return the seconds to pause after a large report that took ``latency`` seconds.
@@ -220,3 +258,10 @@ class Reporter:
                 await self._directory.locate((key,))
                 latency = min(latency, now() - started)
         return min(latency**2 / _BUSY_LATENCY_SECONDS, _MAX_PAUSE_SECONDS)
+
+
+def _is_complete(contents: Contents | SparseContents) -> bool:
+    """Return whether the directory has every key that was collected for it, apart from the latest changes."""
+    if contents.is_listing or (isinstance(contents, SparseContents) and contents.selection.num_withheld):
+        return False
+    return contents.inventory.is_reported

@@ -13,6 +13,7 @@ from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.membership import announcer as reporter_module
 from kvferry.kvstore.daemon.membership.announcer import Reporter
 from kvferry.kvstore.directory import EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
+from kvferry.kvstore.directory.coverage import Coverage
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool
@@ -64,6 +65,12 @@ class Running:
         found = await self.directory.locate(keys)
         assert found in ((), (Replica(NODE.address, found[0].blocks if found else 0),))
         return found[0].blocks if found else 0
+
+
+@pytest.fixture(autouse=True)
+def reports_every_key(monkeypatch):
+    """This is the mode with the most reports. tests/kvstore/directory/test_sparse.py covers the other."""
+    monkeypatch.setattr(Coverage, "is_sparse", lambda *_: False)
 
 
 @pytest.fixture
