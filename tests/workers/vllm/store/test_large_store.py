@@ -15,11 +15,14 @@ from kvferry.workers.vllm.store.events import EvictedBlock, StoredBlock
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.device import EmulatedDevice
 from tests.kvstore.daemon.cluster import cluster_in
+from tests.kvstore.daemon.pools import test_growing_store
 from tests.support.daemons import worker_info
 from tests.workers.vllm.store.store_rig import LATENT, SIZE, STORE_BYTES, Engine, wait_for_counts
 
+MIB = 1 << 20
 NUM_RANKS = 8
 MAX_RETRACTED = 4
+host = test_growing_store.host
 
 
 async def test_ranks_that_can_pin_an_eighth_of_their_shared_pool_copy_nothing_through_pageable_memory(tmp_path, monkeypatch):
@@ -41,6 +44,28 @@ async def test_ranks_that_can_pin_an_eighth_of_their_shared_pool_copy_nothing_th
     counts = {kind: sum(copier.device.num_bytes[kind] for copier in copiers) for kind in ("pageable", "pinned", "bounced")}
     bytes_per_block = (1 + NUM_RANKS) * whole.block_bytes  # One rank writes each block, and all read it.
     assert counts == {"pageable": 0, "pinned": 4 * bytes_per_block, "bounced": 20 * bytes_per_block}
+
+
+async def test_ranks_pin_their_parts_of_a_store_only_as_the_sidecar_reserves_them(tmp_path, monkeypatch, host):
+    monkeypatch.setattr(EmulatedDevice, "pin_chunk_bytes", MIB // 8)
+    host.may_grow.clear()
+    async with cluster_in(tmp_path) as cluster:
+        node = await cluster.sidecar("a", store_bytes=12 * MIB)
+        async with Engine(tmp_path / "a", 2, on_device=True) as engine:
+            devices = [rank.copier.device for rank in engine._ranks]
+            await engine.run_until(lambda: all(device.pinned for device in devices))
+            await engine.compute(range(3 * SIZE), [[3, 9, 4]])
+            await wait_for_counts(node, 3)
+            assert await engine.load(range(4 * SIZE), [[1, 2, 7, 8]]) == 3 * SIZE
+            assert np.array_equal(engine.get([1, 2, 7]), engine.get([3, 9, 4]))
+            assert host.measure() < 12 * MIB  # Each of the four heads has a stripe, which may have taken a huge page.
+            host.may_grow.set()
+            await engine.run_until(lambda: all(count_pinned(device) == 12 * MIB for device in devices))
+    assert not any(device.num_bytes["pageable"] for device in devices)
+
+
+def count_pinned(device):
+    return sum(chunk.nbytes for chunk in list(device.pinned.values()))
 
 
 async def test_engine_does_not_keep_waiting_for_a_sidecar_that_is_allocating_its_store(tmp_path, monkeypatch):
