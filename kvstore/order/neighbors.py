@@ -44,11 +44,11 @@ class Rings:
 
     def list_nearest(self, own: str, num_each_way: int) -> list[str]:
         """Return the peers that are next to the address ``own`` in either ring and direction."""
-        nearest = []
+        nearest: list[str] = []
         for ring, place in zip(self._rings, _locate(own), strict=True):
             start = bisect_left(ring, place)
-            for index in range(start - num_each_way, start + num_each_way) if ring else ():
-                nearest.append(ring[index % len(ring)][1])
+            indices = range(start - num_each_way, start + num_each_way) if ring else ()
+            nearest += [ring[index % len(ring)][1] for index in indices]
         return list(dict.fromkeys(nearest))
 
     def choose(self, own: str, get_health: Callable[[str], Health]) -> list[str]:

@@ -39,11 +39,17 @@ class Channels:
             if target in self._activities:
                 self._activities[target].note_use()
         for target in list(self._activities):
-            # Another task may have used or closed the channel meanwhile.
-            activity = self._activities.get(target)
-            if activity is not None and activity.measure_idle_seconds() > self._idle_seconds:
-                del self._activities[target]
-                await self._channels.pop(target).close()
+            await self.close_if_idle(target, self._idle_seconds)
+
+    async def close_if_idle(self, target: str, idle_seconds: float) -> bool:
+        """Close the channel to ``target`` if it has been idle for longer than ``idle_seconds``. Return whether it is closed."""
+        if target not in self._activities:
+            return True
+        if self._activities[target].measure_idle_seconds() <= idle_seconds:
+            return False
+        del self._activities[target]
+        await self._channels.pop(target).close()
+        return True
 
     async def close(self) -> None:
         channels = self._channels

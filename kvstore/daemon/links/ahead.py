@@ -70,8 +70,8 @@ class _Connector(Protocol):
 class _Sidecar:
     """The schedule for connecting to one peer sidecar before a hand-off needs the connection.
 
-    ``nodes`` identifies the peer's pools as the cluster directory lists them. The schedule restarts when they change. ``pools`` has
-    its ranks' pools, as it reported them at the time ``located_at``.
+    ``nodes`` identifies the peer's pools as the cluster directory lists them. The schedule restarts when they change.
+    ``pools`` has its ranks' pools, as it reported them at the time ``located_at``.
     """
 
     nodes: frozenset[object]

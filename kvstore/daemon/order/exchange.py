@@ -36,6 +36,7 @@ _CALL_SECONDS = 1.0
 _LIST_SECONDS = 2.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
+_IDLE_SECONDS = 2 * HEARTBEAT_SECONDS  # The connection to a former neighbor is closed after this long.
 # A sidecar that was paused (as by SIGSTOP) for longer than this must ask its peers for the deletions that it missed. Its entry in
 # the node directory may have expired, and a fleet-wide deletion (remove_all) waits only for listed sidecars.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
@@ -77,6 +78,7 @@ class Exchange:
         self._has_floors = asyncio.Event()
         self._uses_values = asyncio.Event()
         self._has_changes = asyncio.Event()
+        self._connected: dict[str, None] = {}  # The peers to which this class has opened a channel.
         self._num_nodes = 0
         self._listed_at = self._now()
         self._ticked_at = self._now()
@@ -122,6 +124,7 @@ class Exchange:
                     await _pace(index)
                     peer.num_senders += 1
                     group.create_task(self._send_in_background(peer))
+                await self._disconnect_unused()
                 await asyncio.sleep(max(0.0, next_round_at - self._now()))
                 await wait_for_event(self._changed, _BATCH_SECONDS if self._is_active else None)
 
@@ -341,8 +344,8 @@ class Exchange:
             return []
         self._choose_neighbors()
         now = self._now()
-        neighbors = []
-        others = []
+        neighbors: list[Peer] = []
+        others: list[Peer] = []
         for peer in self.peers.values():
             if peer.relays and not (peer.is_chosen or peer.has_chosen or peer.error):
                 continue
@@ -352,6 +355,13 @@ class Exchange:
                 (neighbors if peer.share is Share.ALL and not peer.error else others).append(peer)
         others.sort(key=lambda peer: max(peer.responded_at, peer.retry_at))
         return neighbors + others[:_MAX_OTHER_CALLS]
+
+    async def _disconnect_unused(self) -> None:
+        for control in list(self._connected):
+            peer = self.peers.get(control)
+            is_used = peer is not None and peer.share is not Share.FLOORS and not peer.error
+            if not is_used and await self._channels.close_if_idle(control, _IDLE_SECONDS):
+                del self._connected[control]
 
     def _needs_check(self, peer: Peer, now: float) -> bool:
         """Return whether to call a peer only to learn whether it can be reached."""
@@ -446,6 +456,7 @@ class Exchange:
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
         if peer.is_met and not peer.error and peer.share is not Share.FLOORS:
+            self._connected[peer.control] = None
             return await rpc.call(self._channels.to(peer.control), api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
         # Use a gRPC channel of its own. The peer may not be called again, and a channel that has failed rejects calls until its
         # back-off ends, even if the peer is back.
