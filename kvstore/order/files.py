@@ -65,6 +65,7 @@ class SavedState:
         log_id: The ID by which peers recognize this sidecar's logs across restarts.
         followed: How far this sidecar has read each peer's put log and delete log, as timestamps by log ID. Earlier entries have
             arrived or are known to be lost.
+        has_watermarks: Whether ``followed`` also advances while a peer makes no changes. It does not in 0.7 and earlier.
     """
 
     stamp: int
@@ -80,6 +81,7 @@ class SavedState:
     is_swept: bool = False
     log_id: int = 0
     followed: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    has_watermarks: bool = True
 
     def encode(self) -> bytes:
         floors = []
@@ -100,6 +102,7 @@ class SavedState:
             "is_swept": self.is_swept,
             "log_id": self.log_id,
             "followed": self.followed,
+            "has_watermarks": self.has_watermarks,
         }
         text = "".join(json.JSONEncoder().iterencode(fields)).encode()  # json.dumps would hold the GIL throughout.
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
@@ -131,6 +134,7 @@ class SavedState:
                 fields.get("is_swept", False),
                 fields.get("log_id", 0),
                 {int(log_id): tuple(stamps) for log_id, stamps in fields.get("followed", {}).items()},
+                fields.get("has_watermarks", False),
             )
         return None
 

@@ -5,10 +5,11 @@ The record of an erase is called a *floor*. It has a timestamp, and data stored 
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import takewhile
+from operator import itemgetter
 from struct import Struct
 
 import xxhash
@@ -101,7 +102,7 @@ class Floors:
     def __init__(self) -> None:
         self.version = 0
         self.digest = 0
-        self._versions: dict[Scope, int] = {}  # The version at each scope's latest update, in the order of those.
+        self._history: list[tuple[int, Floor]] = []  # The floors by version, including some that have been replaced.
         self._floors: dict[Scope, Floor] = {}
         self._cutoffs: dict[Scope, int] = {}
         self._by_marker: dict[bytes, Floor] = {}
@@ -143,20 +144,22 @@ class Floors:
             self._by_owner[scope.weights, scope.tenant] = merged
         self.digest ^= _hash(merged) ^ (_hash(known) if known else 0)
         self.version += 1
-        self._versions.pop(scope, None)
-        self._versions[scope] = self.version
+        self._history.append((self.version, merged))
+        if len(self._history) > 2 * len(self._floors):
+            self._history = [entry for entry in self._history if self._is_latest(entry[1])]
         return True
 
     def list_since(self, version: int, max_floors: int, max_kept_bytes: int) -> tuple[tuple[Floor, ...], int]:
         """Return the first floors that have changed after ``version``, and the version from which to continue."""
-        changed = takewhile(lambda entry: entry[1] > version, reversed(self._versions.items()))
         floors: list[Floor] = []
         nbytes = 0
-        for scope, changed_at in reversed(list(changed)):
+        for index in range(bisect(self._history, version, key=itemgetter(0)), len(self._history)):
+            changed_at, floor = self._history[index]
             if len(floors) == max_floors or nbytes > max_kept_bytes:
                 return tuple(floors), changed_at - 1
-            floors.append(self._floors[scope])
-            nbytes += len(floors[-1].kept)
+            if self._is_latest(floor):
+                floors.append(floor)
+                nbytes += len(floor.kept)
         return tuple(floors), self.version
 
     def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
@@ -193,6 +196,9 @@ class Floors:
             is_kept = root in floor.kept_heads
             cutoff = max(cutoff, floor.get_stamp(root) if root and is_kept else self._cutoffs[floor.scope])
         return cutoff
+
+    def _is_latest(self, floor: Floor) -> bool:
+        return self._floors[floor.scope] is floor
 
 
 def _hash(floor: Floor) -> int:

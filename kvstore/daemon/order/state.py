@@ -85,6 +85,7 @@ class Order:
         version: A counter that rises whenever this state changes.
         last_recorded: The timestamp of the latest put or delete that this process has made.
         lost_until: The timestamp up to which a crash may have lost the records of this sidecar's puts.
+        upgraded_at: The timestamp of the last save by 0.7 or earlier, if this process has loaded one.
         disk_gaps: For each set of disk files, the latest log entries that were overwritten before the values that they outdate
             were removed from those files. Older values in those files may be stale.
         erased_at: For each erased scope, the local monotonic time at which the erase took effect. Blocks that were copied from
@@ -110,6 +111,7 @@ class Order:
         self.lease = PutLease()
         self.last_recorded = 0
         self.lost_until = 0
+        self.upgraded_at = 0
         self.disk_gaps: dict[str, DiskGaps] = {}
         self.issued_by: dict[Scope, float] = {}
         self.erased_at: dict[Scope, float] = {}
@@ -240,12 +242,12 @@ class Order:
         One is also due without a change, whenever a log has advanced by a part of its capacity. A peer could otherwise not tell
         whether this sidecar made changes in the time that the logs have forgotten.
         """
-        latest = [max(log.own_latest, log.own_horizon) for log in self.logs]
+        last_put, last_delete = (max(log.own_latest, log.own_horizon) for log in self.logs)
         turnover = [_WATERMARKS_PER_LOG * (log.end - 1) // log.capacity for log in self.logs]
-        reasons = (*latest, *turnover)
+        reasons = (last_put, last_delete, *turnover)
         if self.log_id and any(reasons) and reasons != self._watermark_reasons:
             self._watermark_reasons = reasons
-            mark = Watermark(self.clock.stamp(), *latest, self.puts.own_horizon, self.deletes.own_horizon)
+            mark = Watermark(self.clock.stamp(), last_put, last_delete, self.puts.own_horizon, self.deletes.own_horizon)
             self.watermarks.replace(self.log_id, mark)
 
     def receive(self, log_id: int, log: ChangeLog, rows: Rows) -> None:

@@ -45,7 +45,7 @@ _FULL_LOG_SECONDS = 10.0
 _CLOCK_SECONDS = 60
 # The sidecar's saved log of clients' puts and deletes is loaded this many records at a time. Each batch blocks the event loop for
 # about 2 ms.
-_MERGE_ROWS = 4096
+_MERGE_ROWS = 2048
 _MERGE_ENTRIES = 64  # The same for the floors and the peers' logs in the state file.
 # The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
 # this many of each.
@@ -384,6 +384,8 @@ class Storage:
         order.lost_until = max(order.lost_until, state.lost_until)
         order.lease.closed = max(order.lease.closed, state.closed_lease)
         order.log_id = min(filter(None, (order.log_id, state.log_id)), default=0)
+        if not state.has_watermarks:
+            order.upgraded_at = max(order.upgraded_at, state.stamp)
         self.peers.update(state.peers)
         for changes, marks in zip(order.logs, state.marks, strict=False):
             changes.merge_marks(marks)

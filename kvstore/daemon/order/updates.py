@@ -21,7 +21,7 @@ _PAGE_ROWS = 8192
 _PAGE_FLOORS = 256
 _PAGE_KEPT_BYTES = 1 << 20
 # Applying this many records of a message takes about a millisecond.
-_SLICE_ROWS = 2048
+_SLICE_ROWS = 1024
 _SLICE_FLOORS = 32
 _SLICE_WATERMARKS = 128
 
@@ -119,7 +119,8 @@ async def apply_update(order: Order, update: OrderUpdate, gaps: list[int], lead:
         for floor, age in floors:
             order.learn(floor, lead, age, source=source)
     order.note_horizons(update.log_id, update.horizons, update.own_horizons)
-    _widen(gaps, update.gaps)
+    # Before its upgrade, this sidecar got each change from its author, but no watermarks that would show an author to be idle.
+    _widen(gaps, [gap if gap > order.upgraded_at else 0 for gap in update.gaps])
     for log, data in zip(order.logs, (update.puts, update.deletes), strict=True):
         async for rows in _split(data, _SLICE_ROWS * ROW_BYTES):
             order.receive(update.log_id, log, parse_rows(rows))

@@ -50,6 +50,38 @@ def test_entry_removed_by_a_bulk_delete_stays_deleted_even_if_a_later_bulk_delet
         assert not any(map(floors.add, issued))
 
 
+def test_floors_that_are_copied_in_pages_while_they_change_end_up_equal(run_seed):
+    random = Random(run_seed)
+    source = Floors()
+    copy = Floors()
+    version = 0
+    for stamp in range(1, 300):
+        if stamp < 250:
+            source.add(Floor(Scope(random.randrange(20)), stamp))
+        if stamp >= 250 or random.random() < 0.2:
+            page, version = source.list_since(version, 3, 100)
+            assert len(page) <= 3
+            assert all(map(copy.add, page))
+        assert (copy.digest == source.digest) == (set(copy) == set(source))
+    assert set(copy) == set(source)
+    assert len(source._history) <= 2 * len(source)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"late": bytes(23)}, "24 bytes"),
+        ({"watermarks": bytes(47)}, "48 bytes"),
+        ({"watermarks": b"\xff" * 48}, "too far in the future"),
+        ({"gaps": [1 << 63]}, "too far in the future"),
+    ],
+)
+def test_malformed_update_is_refused(fields, error):
+    sender = {"node": "a", "incarnation": "1"}
+    with pytest.raises(ValueError, match=error):
+        api.SYNC_ORDER.request.read(daemon_pb2.SyncOrderRequest(sender=sender, control="a:1", **fields))
+
+
 def test_saved_erase_state_is_decoded_correctly_with_a_flipped_bit_in_any_byte():
     floors = [(Floor(MARKED, 3, KEPT.pack(HEADS[0], 1)), 4), (Floor(Scope(0), 1), 2)]
     state = files.SavedState(5, 6, [Marks(7), Marks(8)], floors, {"a:1": "a"})

@@ -119,5 +119,5 @@ def test_one_turn_of_the_loop_applies_a_bounded_number_of_a_peers_records(fleet,
     fleet.run(catch_up())
     assert sum(counts["rows"]) >= NUM_ROWS
     assert sum(counts["floors"]) == 1000
-    assert max(counts["rows"]) <= 2048
+    assert max(counts["rows"]) <= 1024
     assert max(counts["floors"]) <= 32
