@@ -25,7 +25,7 @@ from tests.support import released
 
 _EPOCH = 1_800_000_000 * 10**9
 _TTL_SECONDS = 5.0
-_IDLE_SECONDS = 60.0
+_IDLE_SECONDS = 120.0
 _CURRENT = {"Order": state.Order, "Exchange": service.Exchange}
 
 
@@ -36,6 +36,13 @@ def load_release(directory):
     return {name: runpy.run_path(str(folder / file))[name] for name, file in (("Order", "state.py"), ("Exchange", "exchange.py"))}
 
 
+class _SavedState(storage.SavedState):
+    """A sidecar of the release saves its state as that release does."""
+
+    def __init__(self, **fields):
+        super().__init__(**fields, has_watermarks=not current().is_released)
+
+
 class Network(ControlNet):
     """``cuts`` has the pairs of hosts that exchange no message. It counts each host's calls, and records whom it has called."""
 
@@ -44,9 +51,18 @@ class Network(ControlNet):
         self.cuts = set()
         self.num_calls = Counter()
         self.callees = defaultdict(set)
+        self._channels = defaultdict(list)
 
     def loses(self, sender, receiver):
         return sender is not None and receiver is not None and frozenset((sender.name, receiver.name)) in self.cuts
+
+    def connect(self, target, credentials=None):
+        channel = super().connect(target, credentials)
+        self._channels[current().name].append(channel)
+        return channel
+
+    def count_channels(self, name):
+        return sum(not channel._closed for channel in self._channels[name])
 
     def _count_call(self, line):
         self.num_calls[current().name] += 1
@@ -91,6 +107,7 @@ class Sidecar:
         self.is_released = classes is not None
         self.listed_at = fleet.loop.time() + fleet.directory.lag_seconds
         self.process = Process(self.name, fleet.loop)
+        self.process.is_released = self.is_released
         address = NodeAddress(self.name, str(next(fleet.numbers)))
         self.entry = SimpleNamespace(address=address, control=f"{self.name}:1", sidecar="", worker=None)
         self.process.context.run(self._open, classes or _CURRENT)
@@ -124,6 +141,8 @@ class Sidecar:
         with mock.patch.object(service, "Exchange", classes["Exchange"]):
             self.service = service.OrderService(self.order, self.entry.address, fleet.directory, channels, self._folder, disk)
         self.order.storage.adopt([disk])
+        if self.is_released:
+            self.order.upgraded_at = 0
         self.order.exchange.control = self.entry.control
         fleet.net.listen(self.process, self.entry.control, [[(api.SYNC_ORDER, self._serve)]])
 
@@ -170,4 +189,5 @@ class Fleet:
             stack.callback(shutil.rmtree, self.root)
             stack.enter_context(mock.patch.object(rpc, "connect", self.net.connect))
             stack.enter_context(mock.patch.object(storage, "time", self.clocks))
+            stack.enter_context(mock.patch.object(storage, "SavedState", _SavedState))
             yield
