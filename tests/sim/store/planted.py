@@ -222,6 +222,23 @@ async def erased_slots_keep_their_bytes(*_):
     pass
 
 
+@_replaces("kvstore.pool.allocator.BlockPool.list_unzeroed", "erased bytes: the arena")
+def zeroing_skips_a_block_between_batches(list_unzeroed, pool, start, max_blocks):
+    return list_unzeroed(pool, start + bool(start), max_blocks)
+
+
+@_replaces("kvstore.pool.leftovers.Leftovers.add", "erased bytes: the arena")
+def zeroing_forgets_earlier_formats(*_):
+    pass
+
+
+@_replaces("kvstore.disk.record_table.RecordTable.add", "erased bytes: a drive")
+def reused_slot_counts_as_zeroed(add, table, record):
+    was_zeroed = table._is_zeroed[record.slot]
+    add(table, record)
+    table._is_zeroed[record.slot] = was_zeroed
+
+
 @_replaces("kvstore.daemon.erasing.unopened.UnopenedDisks._sweep", "erased bytes: a drive")
 async def erase_skips_closed_pools(*_):
     pass

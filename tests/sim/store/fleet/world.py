@@ -10,6 +10,7 @@ from tests.sim.store.batches import count_extra_values
 from tests.sim.store.fleet.calls import Calls
 from tests.sim.store.fleet.contract import Contract, Item
 from tests.sim.store.fleet.copies import Copies
+from tests.sim.store.fleet.erase_crashes import crash_during_erase
 from tests.sim.store.fleet.erasing import check_scrubbed, erase_under_faults
 from tests.sim.store.fleet.events import Events
 from tests.sim.store.fleet.members import FleetClient, FleetHost, MooncakeProgram, Place
@@ -113,6 +114,7 @@ class FleetWorld(Run):
             await self.traffic.repeat_failed()
         await self.traffic.read_all(share=random.choice((0.0, 0.6)))
         await self._strike(random.choice((0, 1, 1, 2)))
+        await crash_during_erase(self)
         await self._recover()
         await self._audit()
 
