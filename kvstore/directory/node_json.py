@@ -19,7 +19,19 @@ __all__ = ["node_from_json", "node_to_json"]
 
 _NODE: dict[str, type] = {"node": str, "incarnation": str, "control": str, "host": str, "unix": str, "tcp": str}
 _OPTIONAL: dict[str, type] = dict.fromkeys(
-    ("sidecar", "rack", "key_salt", "store_error", "rdma_error", "attach_error", "core_error", "loop_error", "report_error"), str
+    (
+        "sidecar",
+        "rack",
+        "key_salt",
+        "store_error",
+        "rdma_error",
+        "attach_error",
+        "core_error",
+        "loop_error",
+        "memory_error",
+        "report_error",
+    ),
+    str,
 )
 _ENGINE: dict[str, type] = {"kind": str, "url": str, "tp_size": int, "worker": dict}
 _WORKER: dict[str, type] = {
