@@ -23,6 +23,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, name_copy, receiving
+from kvferry.kvstore.daemon.replication.holders import count_held, locate_more
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
@@ -137,7 +138,7 @@ class PeerReader:
             return stored
         patience = Patience.CLIENT if is_patient else Patience.ENGINE
         until = self._clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
-        offers = await self._find_offers(keys, stored, is_patient=is_patient)
+        offers = await self._find_offers(keys, stored, patience)
         while True:
             with closing(StripedRead(store, keys, stored, until, namespace, patience=patience)) as reading:
                 try:
@@ -259,20 +260,41 @@ class PeerReader:
                 reading.first_peer = stripe.peer
             return len(keys) - there
 
-    async def _find_offers(self, keys: Sequence[BlockKey], stored: int, *, is_patient: bool) -> list[Offer]:
+    async def _find_offers(self, keys: Sequence[BlockKey], stored: int, patience: Patience) -> list[Offer]:
         """Return the peers that cache more of the prefix ``keys`` than the ``stored`` local blocks, longest prefix first."""
+        sparse: set[NodeAddress] = set()
 
         async def locate() -> list[Replica]:
-            # Look up only the missing blocks. A pool evicts a prefix from its end, so a peer that has those has the earlier ones.
-            return [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
+            found = await locate_more(self._directory, keys, stored, _MAX_PEERS + 1)  # This pool may be among them.
+            sparse.update(each.address for each in found if each.is_sparse)
+            return found
 
-        sources = await self._find_sources(locate, is_patient=is_patient)
+        sources = await self._find_sources(locate, is_patient=patience is Patience.CLIENT)
+        lengths = dict(sources[:_MAX_PEERS])
+        unsure = [peer for peer, length in lengths.items() if peer.address in sparse and length < len(keys)]
+        counted = await asyncio.gather(*(self._count_blocks(peer, keys, stored, lengths[peer], patience) for peer in unsure))
+        lengths.update(zip(unsure, counted, strict=True))
         host = self._node.endpoint.host
         pace = self._node.costs
-        return [
-            Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == host)
-            for info, blocks in sources[:_MAX_PEERS]
-        ]
+        offers = [Offer(peer, lengths[peer], pace.reading(peer.address), near=peer.endpoint.host == host) for peer in lengths]
+        return sorted((offer for offer in offers if offer.blocks > stored), key=lambda offer: (-offer.blocks, not offer.near))
+
+    async def _count_blocks(self, peer: NodeInfo, keys: Sequence[BlockKey], stored: int, listed: int, patience: Patience) -> int:
+        """Ask a peer how far its match goes, which the directory has promised up to ``listed``. A failure returns ``stored``."""
+        why = MissReason.STALE_INDEX
+        detail = f"the directory listed it on {peer.address}"
+        try:
+            length = stored + await count_held(self._channels.to(peer.control), peer, keys[stored:], patience.compute_timeout())
+        except KvferryError as error:
+            if isinstance(error, DeadlineExceededError):
+                self._node.stalls.suspect(peer.endpoint.tcp)
+            self._start_cooldown(peer.address, error)
+            why = MissReason.PEER_UNREACHABLE
+            detail = f"{peer.address}: {error.what}"
+            length = stored
+        if length < listed:
+            self._node.lookups.misses.note(keys[length:listed], why, self._clock.now(), detail)
+        return length
 
     async def _find_sources(
         self, locate: Callable[[], Awaitable[list[Replica]]], *, is_patient: bool
@@ -296,7 +318,8 @@ class PeerReader:
         self._distrusted_until = now
         if not replicas:
             return []
-        known = {address: info for address, info in self._listing.items() if self._is_usable(info)}
+        listed = filter(None, (self._listing.get(replica.address) for replica in replicas))
+        known = {info.address: info for info in listed if self._is_usable(info)}
         self._random.shuffle(replicas)  # Shuffle before the stable sort, so that reads are spread over peers that rank equally.
         return rank_sources(self._node.describe(), replicas, known)
 

@@ -31,6 +31,7 @@ from kvferry.errors import (
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, name_copy, read, receiving
+from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.daemon.replication.peers import (
     HotPrefix,
     HotPrefixTracker,
@@ -123,9 +124,10 @@ class Replicator:
         keys = store.ask(lambda pool, _: prompts.keys_up_to(pool, hot.keys[-1]))
         if not keys:
             return
-        have = {each.address.node for each in await self._directory.locate(keys) if each.blocks == len(keys)}
+        listing = [info for info in await self._directory.nodes() if info.address != self._node.address]
+        have = await find_whole_holders(self._directory, keys, listing, _MAX_CANDIDATES)
         have |= {self._node.address.node, *hot.readers}
-        found = find_replica_targets(store.layout, store.fingerprint, await self._directory.nodes(), have)
+        found = find_replica_targets(store.layout, store.fingerprint, listing, have)
         sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
         info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
         if info is None:

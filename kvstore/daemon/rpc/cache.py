@@ -100,7 +100,7 @@ class CacheServices:
         self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
-        self._reporter = Reporter(directory, node.address, get_contents)
+        self.reporter = Reporter(directory, node.address, get_contents)
         evictions = EvictionFeed(get_contents)
         reads = ReadServer(node, replicator, node.disk)
         fetcher = Fetcher(node, directory)
@@ -134,7 +134,7 @@ class CacheServices:
         """Return the coroutines of the cache pool's background tasks, each of which runs until cancelled."""
         parts = (
             self.members,
-            self._reporter,
+            self.reporter,
             self._node.lookups,
             self._replicator,
             self._prefetcher,
@@ -313,6 +313,7 @@ class CacheServices:
         await self._prefetcher.make_room(request.keys, request.blocks)
         self.members.require(request.owner)
         self._node.note_write_salt(request.key_salt)
+        self.reporter.note_write(request.key_salt, self._node.generation.store.fingerprint)
         self._node.note_use(request.keys)
         request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
