@@ -440,7 +440,8 @@ class Adapters:
         self.is_closed = True
         # Wake the thread that watches the RDMA ports, so that it can exit if no other block pool still needs it.
         self.request_scan()
-        with self._changing, contextlib.ExitStack() as cleanup, self._lock:
+        # The devices are closed after the locks are released, because unpinning a store must not hold up that thread.
+        with contextlib.ExitStack() as cleanup, self._changing, self._lock:
             closing = [*self._opened, *self._joining, *self._retired]
             self._opened = []
             self._joining = []
