@@ -59,10 +59,14 @@ class BlocksService:
         return self._node.lookups.of(request)
 
     async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
+        if not wanted.min_age_seconds:  # Peers ask this before each read, with thousands of keys.
+            blocks = self._node.last_generation.store.find(wanted.keys)
+            on_disk = (self._index() if wanted.disk else None) or ()
+            missing = (index for index, block in enumerate(blocks) if block is None and wanted.keys[index] not in on_disk)
+            return next(missing, len(blocks))
         ages = self._node.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
-        disk = self._index() if wanted.disk and not wanted.min_age_seconds else None
-        for index, (key, age) in enumerate(zip(wanted.keys, ages, strict=True)):
-            if age < wanted.min_age_seconds if age is not None else disk is None or key not in disk:
+        for index, age in enumerate(ages):
+            if age is None or age < wanted.min_age_seconds:
                 return index
         return len(ages)
 
