@@ -28,6 +28,7 @@ _CALL_SECONDS = 60.0
 _NUM_SAMPLES = 64  # The directory counts as complete once it finds this many evenly spaced prefixes.
 _MIN_FILL = 0.95
 _MAX_TURNOVERS = 4
+_REPORT_NOISE_SECONDS = 0.5  # A sidecar reports its changes once a second.
 
 
 async def measure(run_dir: Path, workload: Workload, num_blocks: int, num_rounds: int) -> SizeResult:
@@ -94,10 +95,11 @@ class _Measurement:
         for _ in range(num_rounds):
             async with self._timing("status", holder):
                 await holder.count_cached()
-        async with self._timing("listing", holder):
-            await holder.list_prefixes()
-        async with self._timing("erase_empty_tenant", holder):
-            await holder.erase(Namespace("empty"))
+            async with self._timing("listing", holder):
+                await holder.list_prefixes()
+        for number in range(num_rounds):
+            async with self._timing("erase_empty_tenant", holder):
+                await holder.erase(Namespace(f"empty{number}"))
         await self._resync(holder, samples)
         await self._drain(holder, peer)
         await self._wait_for_directory(peer, await self._fill(peer))
@@ -109,11 +111,11 @@ class _Measurement:
         return self._result
 
     @asynccontextmanager
-    async def _timing(self, operation: str, *stores: Store) -> AsyncIterator[None]:
+    async def _timing(self, operation: str, *stores: Store, noise_seconds: float = 0.0) -> AsyncIterator[None]:
         meter = _Meter(self._router, [store.process for store in stores])
         await meter.start()
         yield
-        self._record(operation, await meter.read())
+        self._record(operation, replace(await meter.read(), noise_seconds=noise_seconds))
 
     def _record(self, operation: str, cost: Cost) -> None:
         self._rounds.setdefault(operation, []).append(cost)
@@ -153,7 +155,7 @@ class _Measurement:
     async def _fill_and_report(self, store: Store) -> list[tuple[BlockKey, ...]]:
         heap_before = self._router.read_heap_bytes()
         traffic_before = self._relay.num_bytes
-        async with self._timing("fill", store):
+        async with self._timing("fill", store, noise_seconds=_REPORT_NOISE_SECONDS):
             samples = await self._fill(store)
             await self._wait_for_directory(store, samples)
         self._result.stored_blocks = await store.count_cached()
@@ -190,7 +192,7 @@ class _Measurement:
     async def _resync(self, store: Store, samples: Sequence[Sequence[BlockKey]]) -> None:
         """Make the directory lose the store's blocks, and wait until it has them again."""
         traffic_before = self._relay.num_bytes
-        async with self._timing("resync", store):
+        async with self._timing("resync", store, noise_seconds=_REPORT_NOISE_SECONDS):
             await self._directory.withdraw(store.info.address)
             await self._directory.announce(store.info, TTL_SECONDS)
             await store.put(next(self._prefixes), 1)  # The sidecar notices the loss when it reports a change.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import linear_regression, median
+from statistics import linear_regression, median, quantiles
 
 HOST_BYTES = 10**12
 HOST_BLOCKS = 1 << 22
@@ -13,13 +13,17 @@ NUM_HOSTS = 100
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What one operation has cost. The sidecars' CPU times are added, and the longer of their stalls counts."""
+    """What one operation has cost. The sidecars' CPU times are added, and the longer of their stalls counts.
+
+    ``noise_seconds`` is how much ``seconds`` varies by chance, such as with the phase of a timer.
+    """
 
     seconds: float
     sidecar_cpu_seconds: float
     router_cpu_seconds: float
     sidecar_stall_seconds: float
     router_stall_seconds: float
+    noise_seconds: float = 0.0
 
 
 @dataclass(slots=True)
@@ -45,24 +49,33 @@ class SizeResult:
 
 
 def summarize(rounds: Sequence[Cost]) -> Cost:
-    """Return the median times and the longest stalls of an operation's rounds."""
+    """Return the median times and the longest stalls of an operation's rounds. The noise is their interquartile range."""
+    if len(rounds) == 1:
+        return rounds[0]
+    lower, _, upper = quantiles((each.seconds for each in rounds), method="inclusive")
     return Cost(
         median(each.seconds for each in rounds),
         median(each.sidecar_cpu_seconds for each in rounds),
         median(each.router_cpu_seconds for each in rounds),
         max(each.sidecar_stall_seconds for each in rounds),
         max(each.router_stall_seconds for each in rounds),
+        upper - lower,
     )
 
 
 def project_seconds(by_size: Mapping[int, SizeResult], size: int) -> dict[str, float]:
-    """Return the time of each operation at ``size``, which has the unit of the keys of ``by_size``. It takes two sizes."""
+    """Return the time of each operation at ``size``, which has the unit of the keys of ``by_size``. It takes two sizes.
+
+    A projection would multiply noise by a hundred or more, so growth within the noise of its two ends counts as none.
+    """
     if len(by_size) < 2:
         return {}
     largest = max(by_size)
     projected = {}
     for name, cost in by_size[largest].costs.items():
-        slope = _fit_slope({each: result.costs[name].seconds for each, result in by_size.items()})
+        smallest = by_size[min(by_size)].costs[name]
+        has_grown = cost.seconds - smallest.seconds > cost.noise_seconds + smallest.noise_seconds
+        slope = _fit_slope({each: result.costs[name].seconds for each, result in by_size.items()}) if has_grown else 0.0
         projected[name] = cost.seconds + slope * (size - largest)
     return projected
 

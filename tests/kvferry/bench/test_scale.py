@@ -9,13 +9,13 @@ from kvferry.cli import main
 
 
 def make_result(blocks, **seconds):
-    costs = {name: Cost(each, 0, 0, 0, 0) for name, each in seconds.items()}
+    costs = {name: Cost(each, 0, 0, 0, 0, noise_seconds=0.1) for name, each in seconds.items()}
     return SizeResult(64 * blocks, blocks, costs, stored_blocks=blocks, directory_bytes=5000 + 3 * blocks)
 
 
-def test_projection_follows_the_slope_and_ignores_a_negative_one():
-    by_size = {100: make_result(100, erase=2.0, start=0.6), 300: make_result(300, erase=4.0, start=0.5)}
-    assert project_seconds(by_size, 1300) == pytest.approx({"erase": 14.0, "start": 0.5})
+def test_projection_follows_the_slope_and_ignores_noise():
+    by_size = {100: make_result(100, erase=2.0, start=0.6), 300: make_result(300, erase=4.0, start=0.7)}
+    assert project_seconds(by_size, 1300) == pytest.approx({"erase": 14.0, "start": 0.7})
     directory = project_directory(list(by_size.values()))
     assert directory["memory_bytes_per_block"] == pytest.approx(3)
     assert directory["fleet_memory_bytes"] == pytest.approx(3 * 100 * HOST_BLOCKS)
@@ -24,7 +24,7 @@ def test_projection_follows_the_slope_and_ignores_a_negative_one():
 
 def test_rounds_give_the_median_time_and_the_longest_stall():
     rounds = [Cost(seconds, 0, 0, stall, 0) for seconds, stall in ((1, 0.1), (9, 0.2), (2, 0.7))]
-    assert summarize(rounds) == Cost(2, 0, 0, 0.7, 0)
+    assert summarize(rounds) == Cost(2, 0, 0, 0.7, 0, noise_seconds=4)
 
 
 @pytest.mark.slow
