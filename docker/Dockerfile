@@ -99,7 +99,7 @@ COPY --from=build-router /opt/kvferry /opt/kvferry
 USER 10001
 EXPOSE 8000
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "http://127.0.0.1:8000/health"]
-ENTRYPOINT ["kvferry", "router", "--host", "0.0.0.0"]
+ENTRYPOINT ["kvferry", "router", "--host", "::"]
 
 FROM python AS daemon
 # A non-root container loses an added IPC_LOCK capability on exec, unless its entry point has it as a file capability. This copy of
@@ -113,11 +113,11 @@ COPY --from=build-daemon /opt/kvferry /opt/kvferry
 USER 10001
 EXPOSE 7100 7200
 HEALTHCHECK --interval=5s --timeout=10s --start-period=30s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "127.0.0.1:7100"]
-ENTRYPOINT ["kvferry", "daemon", "--listen", "0.0.0.0:7100", "--data-listen", "0.0.0.0:7200"]
+ENTRYPOINT ["kvferry", "daemon", "--listen", "[::]:7100", "--data-listen", "[::]:7200"]
 
 FROM python AS worker
 COPY --from=build-worker /opt/kvferry /opt/kvferry
 USER 10001
 EXPOSE 7300
 HEALTHCHECK --interval=5s --timeout=10s --start-period=120s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "127.0.0.1:7300"]
-ENTRYPOINT ["kvferry", "worker", "--listen", "0.0.0.0:7300"]
+ENTRYPOINT ["kvferry", "worker", "--listen", "[::]:7300"]

@@ -207,6 +207,7 @@ monitoring:
 # serves until its replacement is ready: for up to half of this value, or by default for up to engine.startupSeconds.
 drainSeconds: null
 logFormat: json
+# The family of the pods' first address. The engines listen only on that one.
 ipFamily: IPv4
 clusterDomain: cluster.local
 fullnameOverride: ""

@@ -17,6 +17,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvferry.cli.certs import open_authority
+from kvferry.common.listeners import choose_wildcard
 from kvferry.common.printable import escape_unprintable
 from kvferry.common.text_files import parse_secret
 from kvferry.config.mtls import InitConfig
@@ -32,6 +33,14 @@ _SCRIPT_HEAD = """#!/bin/sh
 set -ae
 : "${1:?expected a command to run}"
 folder=$(dirname -- "$(readlink -f -- "$0")")
+"""
+# Only the engine's host can tell which family the router's name has there.
+_ENGINE_HOST = """# Engines listen only on IPv4 by default, and have no variable for that.
+case " $* " in
+*" --host"[\\ =]*) ;;
+*"vllm serve "* | *"sglang serve "* | *" sglang.launch_server "*)
+    if ! getent ahostsv4 {router} >/dev/null 2>&1 && getent ahostsv6 {router} >/dev/null 2>&1; then set -- "$@" --host ::; fi ;;
+esac
 """
 _HICACHE = {
     "backend_name": "kvferry",
@@ -58,8 +67,8 @@ def run(config: InitConfig) -> int:
         notices = _write_client_keys(root)
         engine_key = _write_engine_keys(root)
         _write_router_script(root / "router", host, port, config.directory)
-        _write_engine_script(root / "engine", directory)
-        _write_sglang_configs(root / "engine", _choose_listen_host(host), engine_key)
+        _write_engine_script(root / "engine", host, directory)
+        _write_sglang_configs(root / "engine", _choose_engine_host(host), engine_key)
         _write_admin_script(root / "admin", url)
     except (OSError, UnicodeError) as error:
         raise ConfigError(f"cannot use {root}", why=str(error)) from error
@@ -138,7 +147,7 @@ def _ensure_key(path: Path) -> str:
 
 
 def _write_router_script(folder: Path, host: str, port: int, directory: str) -> None:
-    listen_host = _choose_listen_host(host)
+    listen_host = host if is_loopback(host) else choose_wildcard(host)
     variables = {
         "KVFERRY_HOST": listen_host,
         "KVFERRY_PORT": str(port),
@@ -156,7 +165,7 @@ def _write_router_script(folder: Path, host: str, port: int, directory: str) -> 
     _write_script(folder, variables)
 
 
-def _write_engine_script(folder: Path, directory: str) -> None:
+def _write_engine_script(folder: Path, router_host: str, directory: str) -> None:
     variables = {
         "KVFERRY_SIDECAR": "true",
         "KVFERRY_DIRECTORY": shlex.quote(directory),
@@ -165,7 +174,7 @@ def _write_engine_script(folder: Path, directory: str) -> None:
         "VLLM_API_KEY": _format_key_reader("api-key"),
         "SGLANG_ADMIN_API_KEY": _format_key_reader("engine-admin-key"),
     }
-    _write_script(folder, variables)
+    _write_script(folder, variables, "" if is_loopback(router_host) else _ENGINE_HOST.format(router=shlex.quote(router_host)))
 
 
 def _write_admin_script(folder: Path, url: str) -> None:
@@ -182,11 +191,11 @@ def _format_key_reader(name: str) -> str:
     return f"$(LC_ALL=C tr -cd '!-~' <\"$folder/{name}\")"
 
 
-def _write_script(folder: Path, variables: Mapping[str, str]) -> None:
-    """Write a folder's ``run``. The values of ``variables`` are shell words."""
+def _write_script(folder: Path, variables: Mapping[str, str], commands: str = "") -> None:
+    """Write a folder's ``run``. The values of ``variables`` are shell words, and ``commands`` follow them."""
     words = {"KVFERRY_MTLS_DIR": "$folder", **variables}
     lines = [f'[ -n "${name}" ] || {name}={word}\n' for name, word in words.items()]
-    _write_private(folder / "run", "".join([_SCRIPT_HEAD, *lines, 'exec "$@"\n']), 0o700)
+    _write_private(folder / "run", "".join([_SCRIPT_HEAD, *lines, commands, 'exec "$@"\n']), 0o700)
 
 
 def _write_sglang_configs(folder: Path, host: str, api_key: str) -> None:
@@ -207,10 +216,11 @@ def _write_private(path: Path, text: str, mode: int = 0o600) -> None:
         file.write(text)
 
 
-def _choose_listen_host(host: str) -> str:
-    if is_loopback(host):
-        return host
-    return "::" if ":" in host else "0.0.0.0"  # noqa: S104
+def _choose_engine_host(router_host: str) -> str:
+    """SGLang listens on one family only. If the router's name turns out to lack IPv4, the script overrides this."""
+    if is_loopback(router_host):
+        return router_host
+    return "::" if ":" in router_host else "0.0.0.0"  # noqa: S104
 
 
 def _join(host: str, port: int) -> str:

@@ -8,6 +8,7 @@ import subprocess
 import time
 
 CLUSTER = "192.0.2"
+CLUSTER_IPV6 = "2001:db8"
 PUBLIC = "198.51.100"
 
 
@@ -22,21 +23,26 @@ class Site(contextlib.ExitStack):
         for network in ("cluster", "public"):
             self._switch.run("ip", "link", "add", "name", network, "up", "type", "bridge")
 
-    def add_host(self, name, *, is_public=False):
-        """Return a host on the cluster's network. Only with ``is_public`` does it have a default route."""
+    def add_host(self, name, *, is_public=False, versions=(4,)):
+        """Return a host with these IP versions on the cluster's network. Only ``is_public`` gives it a default route."""
         number = len(self._hosts) + 2
-        host = self.enter_context(SiteHost(name, self._folder / f"host{number}", f"{CLUSTER}.{number}"))
+        addresses = [f"{CLUSTER}.{number}" if version == 4 else f"{CLUSTER_IPV6}::{number}" for version in versions]
+        host = self.enter_context(SiteHost(name, self._folder / f"host{number}", addresses[0]))
+        host.addresses = addresses
         self._hosts.append(host)
-        self._connect(host, "cluster", number, host.ip)
+        self._connect(host, "cluster", number, *addresses)
         if is_public:
             self._connect(host, "public", number, f"{PUBLIC}.{number}")
             host.run("ip", "route", "add", "default", "dev", "public")
         return host
 
-    def _connect(self, host, network, number, address):
+    def _connect(self, host, network, number, *addresses):
         port = f"{network}{number}"
         self._switch.run("sh", "-c", f"ip link add name {port} up master {network} type veth peer name new netns {host.pid}")
-        host.run("sh", "-ec", f"ip link set new name {network} up; ip address add {address}/24 dev {network}")
+        host.run("ip", "link", "set", "new", "name", network, "up")
+        for address in addresses:
+            suffix = "/64 nodad" if ":" in address else "/24"
+            host.run("sh", "-ec", f"ip address add {address}{suffix} dev {network}")
 
     def wait_for(self, condition, seconds=120):
         """Return the first true result of ``condition``. Fail with the hosts' logs if a process exits or the time is over."""

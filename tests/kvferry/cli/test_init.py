@@ -97,6 +97,13 @@ def test_folder_works_where_it_is_copied_and_yields_to_own_variables(tmp_path):
         assert settings_of(add_variables(own, engine)).sidecar is None
 
 
+@pytest.mark.parametrize(("router", "host"), [("router.example", "::"), ("10.0.0.1", "0.0.0.0"), ("localhost", "localhost")])  # noqa: S104
+def test_router_with_a_name_listens_on_both_families(tmp_path, router, host):
+    """tests/system/net/test_address_families.py runs the scripts on such networks."""
+    assert main(["init", str(tmp_path), f"--router={router}"]) == 0
+    assert read_variables(tmp_path / "router")["KVFERRY_HOST"] == host
+
+
 def test_engine_does_not_start_without_its_key(tmp_path):
     assert main(["init", str(tmp_path), "--router=router.example"]) == 0
     (tmp_path / "engine/api-key").unlink()
