@@ -24,7 +24,9 @@ pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("su
 OWNED = {
     "_released.router.cache_feed:PolledMirror._subscribe",
     "_released.rpc_link:_Port._start.abort",
+    "kvstore.arena:_touch_backed",
     "kvstore.daemon.handoff.peers:Peers._run",
+    "kvstore.daemon.pools.growth:Growth.complete",
     "kvstore.daemon.tiers.disk_blocks:DiskBlocks._run_updates",
     "kvstore.daemon.tiers.disk_restore:Restore.run",
     "kvstore.daemon.tiers.drives:_wait_until_usable",
