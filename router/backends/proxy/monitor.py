@@ -20,7 +20,7 @@ from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.backends.proxy.mirrors.faults import describe_fallback, describe_loss
+from kvferry.router.backends.proxy.mirrors.faults import EMPTY, describe_fallback, describe_loss
 from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
@@ -124,6 +124,7 @@ class ProxyMonitor:
         self._scheduler = scheduler
         self._feed_refused_at = -math.inf
         self._feed_fault = ""  # Why the feed was refused. This outlasts its mirror.
+        self._feed_worked_at = -math.inf
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
@@ -180,10 +181,11 @@ class ProxyMonitor:
     def explain_cache_fault(self) -> str:
         """Return why the router cannot follow the best source of its cache that the instance offers, or ""."""
         mirror = self.mirror
+        feed_fault = self._excuse(self._feed_fault)
         if mirror is not None and mirror.is_working:
-            is_fallback = self._feed_fault and not isinstance(mirror.ranks[0], FeedMirror)
-            return describe_fallback(self._feed_fault, _FEED_RETRY_SECONDS) if is_fallback else ""
-        fault = self._feed_fault or (mirror.fault if mirror else "")
+            is_fallback = feed_fault and not isinstance(mirror.ranks[0], FeedMirror)
+            return describe_fallback(feed_fault, _FEED_RETRY_SECONDS) if is_fallback else ""
+        fault = feed_fault or self._excuse(mirror.fault if mirror else "")
         return describe_loss(fault) if fault else ""
 
     def request_step(self) -> None:
@@ -236,6 +238,10 @@ class ProxyMonitor:
         lengths = [card["max_model_len"] for card in cards if isinstance(card.get("max_model_len"), int)]
         self.max_context_tokens = max(lengths, default=math.inf)
 
+    def _excuse(self, fault: str) -> str:
+        """Return "" in place of a feed that has always been empty. Its scheduler has none, and reports why itself."""
+        return "" if fault.startswith(EMPTY) and self._feed_worked_at <= self.reset_at else fault
+
     def _follow_feed(self, num_ranks: int) -> bool:
         """Subscribe to the feed of each rank, and return whether the instance serves them."""
         now = self._clock.now()
@@ -244,6 +250,8 @@ class ProxyMonitor:
             self._feed_refused_at = max(self._feed_refused_at, mirror.ranks[0].refused_at)
             if mirror.fault or mirror.is_working:
                 self._feed_fault = mirror.fault
+            if mirror.is_working:
+                self._feed_worked_at = now
         is_offered = Feature.RUNS in self.features and not self.requires_key
         if not is_offered or self._feed_refused_at <= self.reset_at:
             self._feed_fault = ""

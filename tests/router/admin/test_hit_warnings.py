@@ -33,10 +33,8 @@ FAULTS = {
 
 class ProxiedFeed(MockFeed):
     fault = ""
-    num_streams = 0
 
     async def handle(self, request):
-        self.num_streams += 1
         if self.fault.isdecimal():
             return web.Response(status=int(self.fault))
         if self.fault in ("junk", "absent"):
@@ -127,6 +125,19 @@ async def test_lost_feeds_are_named_with_their_causes_until_they_recover(capsys)
 
 async def is_healthy(fleet, capsys):
     return (await read_status(fleet, capsys)).startswith("Healthy")
+
+
+async def test_empty_feed_is_a_fault_only_if_it_has_worked():
+    async with vllm.vllm_cluster([{"fault": "404"}], [{}]) as fleet:
+        [without] = fleet.prefill
+        [working] = fleet.decode
+        await wait_for_reasons(fleet, {without.url: "returns HTTP 404"})
+        monitor = fleet.cluster.router.admin._vllm_monitors[working.url]
+        await eventually(lambda: monitor._feed_worked_at > monitor.reset_at, "a health check has seen the feed work")
+        without.fault = working.fault = "absent"
+        with mock.patch("kvferry.workers.feed.log.report_off"):
+            working.feed.log.apply([{"type": "BlockStored"}])  # The log fails on this, and ends its streams.
+        await wait_for_reasons(fleet, {working.url: "ends without a snapshot"})
 
 
 async def test_lost_feed_of_an_earlier_release_is_named():

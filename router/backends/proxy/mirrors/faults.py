@@ -8,6 +8,7 @@ import msgspec
 
 from kvferry.errors import KvferryError
 
+EMPTY = "its cache feed ends without a snapshot"
 _STATUS = re.compile(r"returned HTTP (\d+)")
 _LOSS = ", so the router must guess what it caches"
 

@@ -16,7 +16,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.client import Client, EngineCrashedError
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.backends.proxy.mirrors.faults import describe_error, describe_status
+from kvferry.router.backends.proxy.mirrors.faults import EMPTY, describe_error, describe_status
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
@@ -72,7 +72,6 @@ class FeedMirror(CacheMirror):
         self._next_number = 0
         self._has_warned = False
         self._has_snapshot = False  # Of the current stream.
-        self._has_worked = False  # Since the instance was last down.
         self._breaks_midway = False  # A snapshot alone then does not show that the fault has ended.
 
     async def _subscribe(self) -> None:
@@ -102,7 +101,6 @@ class FeedMirror(CacheMirror):
                     await self._read_frames(response, deadline)
         except (KvferryError, EngineCrashedError) as error:
             self.fault = describe_error(error)
-            self._has_worked = False
             self._breaks_midway = False
             return True
         except (TimeoutError, msgspec.DecodeError, ValueError) as error:  # A proxy may wait for the end of the response.
@@ -112,8 +110,8 @@ class FeedMirror(CacheMirror):
             self.fault = describe_error(error)
             self._breaks_midway = self._has_snapshot
             return False
-        if not self._has_snapshot:  # A scheduler that has no feed does this too, and then reports why itself.
-            self.fault = "its cache feed ends without a snapshot" if self._has_worked else ""
+        if not self._has_snapshot:
+            self.fault = EMPTY
         return False
 
     def _choose_interval(self) -> float:
@@ -166,7 +164,6 @@ class FeedMirror(CacheMirror):
         self.block_size = update.block_tokens
         self.is_complete = update.is_complete and not update.has_more
         self._has_snapshot |= not update.has_more
-        self._has_worked = True
         self.refused_at = -math.inf
         self.cleared_at = update.cleared_at + offset
         self.removed_at = update.removed_at + offset
