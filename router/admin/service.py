@@ -32,6 +32,7 @@ from kvferry.router.admin.control.links import get_links, probe_links
 from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
+from kvferry.router.admin.directory_health import list_directory_warnings
 from kvferry.router.admin.duty_log import DutyLog
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
@@ -413,6 +414,7 @@ class AdminService:
         response.warnings.extend(self.traffic.list_warnings())
         response.warnings.extend(map(describe_lost_hits, filter(is_loss, features_off)))
         response.warnings.extend(list_lookup_warnings(self._indexes))
+        response.warnings.extend(map(describe_lost_hits, list_directory_warnings(self._registry.nodes())))
         for history in self._histories:
             response.warnings.extend(history.list_warnings(self._clock.now()))
         response.warnings.extend(list_split_warnings(self._list_splits()))

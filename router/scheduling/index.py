@@ -12,6 +12,7 @@ from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, Replica
+from kvferry.kvstore.directory.anchors import add_anchors
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import NodeAddress
 
@@ -35,7 +36,7 @@ _FAULT_SECONDS = 60.0
 
 
 class Index:
-    """Exact prefix lookups. After a timeout or an error they pause, and requests are routed by load only."""
+    """Prefix lookups. After a timeout or an error they pause, and requests are routed by load only."""
 
     def __init__(self, directory: Directory, clock: Clock) -> None:
         self._directory = directory
@@ -53,11 +54,12 @@ class Index:
     async def shares(self, keys: Sequence[BlockKey]) -> Mapping[NodeAddress, float]:
         """Return the fraction of ``keys`` that each node caches, omitting nodes that cache none.
 
-        Of a long prompt, only some keys are looked up, because each key stands for its whole prefix.
+        Of a long prompt, only some keys are looked up, because each key stands for its whole prefix. A node's match
+        ends at the last of those that it has reported.
         """
         if not keys or self._clock.now() < self._paused_until:
             return {}
-        lengths = _choose_lengths(len(keys))
+        lengths = add_anchors(keys, _choose_lengths(len(keys)))
         sample = [keys[length - 1] for length in lengths[1:]]
         seconds = _LOOKUP_SECONDS * max(1, len(sample) / _LOOKUP_BLOCKS)
         try:
