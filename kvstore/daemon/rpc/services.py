@@ -34,7 +34,7 @@ from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
-from kvferry.node import NodeStatus, Port, WorkerInfo
+from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import OwnerId, Role, decode_owner
@@ -55,7 +55,7 @@ class PoolServices:
 
     def __init__(self, node: BasePool, directory: Directory, channels: Channels, random: Random) -> None:
         self._node = node
-        self._announcer = Announcer(directory, node.describe, node.changed)
+        self._announcer = Announcer(directory, self._describe, node.changed)
         # Reports the outcome of an engine worker's attempt to attach to this pool: None on success, or the error if it was
         # refused. A refusal is not reported while another worker is attached.
         self.on_attach: Callable[[KvferryError | None], None] = lambda error: None
@@ -105,6 +105,10 @@ class PoolServices:
         """End the worker's session and withdraw from the directory."""
         self._stop_serving()
         await self._announcer.withdraw()
+
+    def _describe(self) -> NodeInfo:
+        info = self._node.describe()
+        return replace(info, report_error=self._cache.reporter.explain()) if self._cache else info
 
     def _stop_serving(self) -> None:
         self._is_stopping = True
