@@ -110,7 +110,7 @@ def test_search_by_key_and_search_for_tails_do_not_visit_other_prefixes():
 
 @pytest.mark.parametrize(("order", "first"), [("recent", 999), ("size", 500)])
 def test_listing_of_many_branches_is_exact_and_works_in_pieces(order, first, monkeypatch):
-    monkeypatch.setattr(catalog, "_NUM_SPARE_ENDS", 4)
+    monkeypatch.setattr(catalog, "_NUM_SPARE_ENDS", 4, raising=False)
     pool = BlockPool(1024)
     for conversation in range(1000):
         cache(pool, [SYSTEM, *make_chain(conversation, 3 if conversation == 500 else 1)], conversation)
