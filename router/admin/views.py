@@ -15,6 +15,7 @@ from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
+from kvferry.router.admin.directory_health import list_directory_warnings
 from kvferry.router.admin.features import list_feature_warnings
 from kvferry.router.admin.health import describe_rejected_key, list_node_warnings
 from kvferry.router.admin.watch import Answer
@@ -39,6 +40,7 @@ def readiness(members: Registry, directory_error: KvferryError | None, others: W
     records = members.records.items()
     node_warnings = [warning for node in members.nodes() for warning in list_node_warnings(node)]
     node_warnings += members.name_clashes.warnings
+    node_warnings += list_directory_warnings(members.nodes())
     return {
         "ready": members.is_ready(),
         "whole": why is None,
