@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import json
 import os
 import re
@@ -13,7 +14,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from random import Random
 from statistics import quantiles
@@ -35,11 +36,13 @@ from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory, open_directory
-from kvferry.kvstore.directory import Directory, EmbeddedDirectory
-from kvferry.kvstore.directory.inventory import Inventory
-from kvferry.kvstore.pool.journal import Changes, Stored
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryReport
+from kvferry.kvstore.directory.placements import NOTHING
+from kvferry.kvstore.directory.sparse_contents import SparseContents
+from kvferry.kvstore.pool import BlockPool
 from kvferry.node import NodeInfo
-from kvferry.types import Incarnation, NodeAddress, NodeId
+from kvferry.proto.codec import api
+from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId
 
 __all__ = ["DirectoryRow", "run"]
 
@@ -59,6 +62,7 @@ class DirectoryRow:
         lookup_p50_ms: Median latency of looking up a chain of 512 keys that one node stores.
         bytes_per_block: Memory growth of the process that holds the placements, per block.
         report_seconds: Time for an additional node to report an inventory of 100,000 blocks.
+        report_bytes_per_block: Size of the reports as gRPC messages, per stored block. Redis also gets the names of its keys.
     """
 
     against: str
@@ -68,6 +72,7 @@ class DirectoryRow:
     lookup_p99_ms: float
     bytes_per_block: float
     report_seconds: float
+    report_bytes_per_block: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,10 +127,13 @@ async def _measure(config: BenchDirectoryConfig, against: str, step: Callable[[]
     async with _open_backend(against) as backend:
         directory = backend.directory
         nodes = [_make_node(number) for number in range(config.nodes)]
+        # Reports are built beforehand, so that the pools' memory is not counted as the embedded directory's.
+        reports = [_build_reports(node.address, number, config.blocks // config.nodes) for number, node in enumerate(nodes)]
         before = await backend.used_bytes()
-        for number, node in enumerate(nodes):
+        for node, own_reports in zip(nodes, reports, strict=True):
             await directory.announce(node, _NODE_TTL_SECONDS)
-            await _report(directory, node.address, _generate_keys(number, config.blocks // config.nodes))
+            for report in own_reports:
+                await directory.report(report)
             step()
         used = await backend.used_bytes() - before
         seconds = []
@@ -141,17 +149,17 @@ async def _measure(config: BenchDirectoryConfig, against: str, step: Callable[[]
             step()
         another = _make_node(config.nodes)
         await directory.announce(another, _NODE_TTL_SECONDS)
-        keys = _generate_keys(config.nodes, _RESYNC_BLOCKS)
+        pool = _fill_pool(config.nodes, _RESYNC_BLOCKS)
         start = time.perf_counter()
-        await _report(directory, another.address, keys)
+        await _resync(directory, another.address, pool)
         resync_seconds = time.perf_counter() - start
         for node in (*nodes, another):
             await directory.withdraw(node.address)
     percentiles = quantiles(seconds, n=100)
     blocks = config.blocks // config.nodes * config.nodes
-    return DirectoryRow(
-        redact(against), blocks, config.nodes, percentiles[49] * 1e3, percentiles[98] * 1e3, used / blocks, resync_seconds
-    )
+    report_bytes = sum(api.REPORT_INVENTORY.request.write(report).ByteSize() for report in itertools.chain(*reports))
+    latencies = percentiles[49] * 1e3, percentiles[98] * 1e3
+    return DirectoryRow(redact(against), blocks, config.nodes, *latencies, used / blocks, resync_seconds, report_bytes / blocks)
 
 
 def _generate_keys(number: int, blocks: int) -> list[BlockKey]:
@@ -160,13 +168,38 @@ def _generate_keys(number: int, blocks: int) -> list[BlockKey]:
     return [BlockKey(random.randbytes(16)) for _ in range(blocks)]
 
 
-async def _report(directory: Directory, address: NodeAddress, keys: list[BlockKey]) -> None:
-    """Send a full inventory report for ``keys``, as a daemon does."""
-    inventory = Inventory(address)
-    inventory.follow(Changes(0, tuple(Stored(key, None) for key in keys), is_snapshot=True))
-    while not inventory.is_reported:
-        report = inventory.report()
-        if not inventory.answered(report, await directory.report(report)):
+def _fill_pool(number: int, num_blocks: int) -> BlockPool:
+    """Return a node's pool, which is full of prefixes of _CHAIN_BLOCKS."""
+    pool = BlockPool(num_blocks)
+    keys = _generate_keys(number, num_blocks)
+    owner = OwnerId("bench")
+    for first in range(0, num_blocks, _CHAIN_BLOCKS):
+        chain = keys[first : first + _CHAIN_BLOCKS]
+        pool.seal(owner, pool.acquire(owner, (), len(chain), None, 0.0).blocks, chain)
+        pool.release(owner)
+    return pool
+
+
+def _build_reports(address: NodeAddress, number: int, num_blocks: int) -> list[InventoryReport]:
+    """Return the reports that a sidecar sends for a full pool."""
+    pool = _fill_pool(number, num_blocks)
+    contents = SparseContents(address, pool, pool, None)
+    reports = []
+    while contents.has_work or contents.inventory.num_unreported:
+        contents.step()
+        report = contents.inventory.report()
+        contents.inventory.confirm(report, NOTHING)
+        reports.append(replace(report, anew=not reports))
+    return reports
+
+
+async def _resync(directory: Directory, address: NodeAddress, pool: BlockPool) -> None:
+    """List a pool's blocks and report them, as a sidecar does."""
+    contents = SparseContents(address, pool, pool, None)
+    while contents.has_work or not contents.inventory.is_reported:
+        contents.step()
+        report = contents.inventory.report()
+        if not contents.inventory.confirm(report, await directory.report(report)):
             raise InternalError("the directory lost an inventory report", hint="Check that no other benchmark is using it.")
 
 
@@ -253,9 +286,10 @@ def _parse_info(info: str) -> Iterator[tuple[str, str]]:
 def _show(rows: list[DirectoryRow]) -> None:
     table = Table(box=box.SIMPLE, title=f"Placement directory, {_CHAIN_BLOCKS} keys per lookup", title_justify="left")
     table.add_column("directory")
-    for name in ("blocks", "nodes", "lookup p50 ms", "p99 ms", "bytes per block", f"{_RESYNC_BLOCKS:,}-block resync, s"):
+    resync = f"{_RESYNC_BLOCKS:,}-block resync, s"
+    for name in ("blocks", "nodes", "lookup p50 ms", "p99 ms", "bytes per block", resync, "reported bytes per block"):
         table.add_column(name, justify="right")
     for row in rows:
-        figures = (row.lookup_p50_ms, row.lookup_p99_ms, row.bytes_per_block, row.report_seconds)
+        figures = (row.lookup_p50_ms, row.lookup_p99_ms, row.bytes_per_block, row.report_seconds, row.report_bytes_per_block)
         table.add_row(row.against, f"{row.blocks:,}", str(row.nodes), *(f"{figure:.2f}" for figure in figures))
     create_console().print(table)

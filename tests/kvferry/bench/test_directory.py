@@ -36,12 +36,12 @@ def test_json_output_has_a_row_for_each_measurement() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_a_block_takes_less_than_64_bytes_in_redis() -> None:
+def test_a_block_takes_less_than_16_bytes_in_redis() -> None:
     """Keys of 16 bytes, one node each. The 65,536 hashes that they are packed in weigh something too, so it takes many blocks."""
     done = run("--blocks=500000", "--nodes=50", "--against=redis")
     assert done.returncode == 0, done.stderr
     (row,) = json.loads(done.stdout)["rows"]
-    assert 16 < row["bytes_per_block"] < 64
+    assert 1 < row["bytes_per_block"] < 16
 
 
 @pytest.mark.parametrize(
