@@ -6,10 +6,11 @@ import asyncio
 import inspect
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from kvferry.clock import SystemClock
 from kvferry.errors import PeerUnavailableError
-from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.directory import EmbeddedDirectory, placements
 from kvferry.proto.codec import rpc
 from tests.sim.control_net import ControlNet
 from tests.sim.faults import NONE
@@ -58,13 +59,22 @@ class Network(ControlNet):
 
 
 class RemoteDirectory:
-    """A directory that fails over. ``unreachable_from`` names the hosts whose calls fail. Each takes ``delay`` seconds."""
+    """A directory that fails over. ``unreachable_from`` names the hosts whose calls fail. Each takes ``delay`` seconds.
+
+    It is full at ``max_placements``, unless that is None.
+    """
 
     def __init__(self, net):
         self.unreachable_from = set()
         self.delay = 0.0
+        self.max_placements = None
+        self.full_since = 0.0
         self._net = net
         self.lose_data()
+
+    @property
+    def num_placements(self):
+        return self._content._placements._num_valid
 
     def lose_data(self):
         clock = SystemClock()
@@ -82,4 +92,8 @@ class RemoteDirectory:
         await asyncio.sleep(self.delay + self._net.latency())
         if getattr(current(), "name", "") in self.unreachable_from:
             raise PeerUnavailableError("the directory is failing over")
-        return await getattr(self._content, name)(*arguments, **named)
+        call = getattr(self._content, name)(*arguments, **named)
+        if self.max_placements is None:
+            return await call
+        with patch.object(placements, "_MAX_PLACEMENTS", self.max_placements):  # The call never yields.
+            return await call

@@ -269,6 +269,17 @@ async def empty_directory_is_not_refilled(report, reporter, contents):
     return 0.0 if contents.inventory.is_reported else await report(reporter, contents)
 
 
+@_replaces("kvstore.directory.selection.Selection.withdraw", "needless miss")
+def full_directory_keeps_its_old_keys(withdraw, selection, _):
+    withdraw(selection, 0)
+    selection._num_to_withdraw = 0
+
+
+@_replaces("kvstore.directory.coverage.Coverage.explain", "silent miss")
+def full_directory_is_not_announced(*_):
+    return ""
+
+
 @_replaces("kvstore.daemon.replication.peer_reader.PeerReader._refresh_listing", "needless miss")
 async def peer_keeps_its_old_format(refresh, reader, replicas, now):
     await refresh(reader, [each for each in replicas if each.address not in reader._listing], now)

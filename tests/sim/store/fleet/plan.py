@@ -99,6 +99,10 @@ def draw_fleet_plan(seed, *, forced=()):
         "lost_pods": 0.12,
     }
     features = {name for name, odd in odds.items() if random.random() < odd}
+    # Clients name their blocks, so sidecars report every key, unless they take the pools for SGLang's.
+    for name, odd in (("sglang_keys", 0.7), ("full_directory", 0.15)):
+        if Random(f"{name} {seed}").random() < odd:
+            features.add(name)
     operations = OPERATIONS + CHAIN_OPERATIONS if pool in _CHAIN_POOLS else OPERATIONS
     return FleetPlan(
         seed=seed,

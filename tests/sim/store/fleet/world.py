@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from unittest.mock import patch
 
+from kvferry.kvstore.daemon.membership import announcer
 from tests.sim.loop import Life
 from tests.sim.store.batches import count_extra_values
 from tests.sim.store.fleet.calls import Calls
@@ -13,6 +15,7 @@ from tests.sim.store.fleet.copies import Copies
 from tests.sim.store.fleet.erase_crashes import crash_during_erase
 from tests.sim.store.fleet.erasing import check_scrubbed, erase_under_faults
 from tests.sim.store.fleet.events import Events
+from tests.sim.store.fleet.full_directory import fill_directory, make_room
 from tests.sim.store.fleet.members import FleetClient, FleetHost, MooncakeProgram, Place
 from tests.sim.store.fleet.plan import ROOMY_BLOCKS
 from tests.sim.store.fleet.traffic import Traffic
@@ -34,6 +37,10 @@ class FleetWorld(Run):
         self.contract = Contract(self.loop.time, plan.max_skew_seconds)
         self._places = set()
         self._settled = set()  # the processes of the sidecars that have had time to find each other
+
+    def run(self):
+        with patch.object(announcer, "may_have_extras", lambda _: "sglang_keys" in self.plan.features):
+            return super().run()
 
     @property
     def is_whole(self):
@@ -97,6 +104,7 @@ class FleetWorld(Run):
         await self.traffic.put_all()
         if random.random() < 0.85:
             await self._audit(share=random.choice((0.0, 0.5, 1.0)))
+        await fill_directory(self)
         if "absence" in self.plan.features:  # A holder misses the changes.
             await self._events.strike("stop")
         else:
@@ -128,6 +136,7 @@ class FleetWorld(Run):
         """End all faults, bring back all hosts, and repeat the calls that failed. Some clients read at once."""
         self._events.end_faults()
         self.contract.end_faults()
+        await make_room(self)
         if self.random.random() < (0.25 if self.is_calm else 0.8):
             await self._events.strike("empty_directory")
         if absent := [each for each in self.hosts if not each.is_up]:
