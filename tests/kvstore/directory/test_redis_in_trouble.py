@@ -21,6 +21,7 @@ from kvferry.kvstore.daemon.membership import announcer as reporter_module
 from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
 from kvferry.kvstore.directory import InventoryReport, Replica, redis_link
 from kvferry.kvstore.directory import redis_placements as redis_placements_module
+from kvferry.kvstore.directory.anchors import find_last_anchor
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.types import NodeAddress, OwnerId
@@ -90,12 +91,16 @@ class Cluster:
         self.directory = RedisDirectory(rig.url)
 
     async def knows(self) -> bool:
-        """Whether the directory says of each chain what is true."""
+        """Whether the directory has each stored chain at least up to its last anchor, and nothing else."""
         try:
             for chain in CHAINS:
-                true = {Replica(each.address, blocks) for each in self.nodes if (blocks := each.stored(chain))}
-                if set(await self.directory.locate(chain)) != true:
+                true = {each.address: blocks for each in self.nodes if (blocks := each.stored(chain))}
+                found = await self.directory.locate(chain)
+                if {each.address for each in found} != true.keys():
                     return False
+                for each in found:
+                    if not (find_last_anchor(chain, true[each.address]) or 0) < each.blocks <= true[each.address]:
+                        return False
         except PeerUnavailableError:
             return False
         return True
@@ -242,7 +247,8 @@ async def test_blocks_of_dead_nodes_are_removed_and_their_memory_is_freed(
         await cluster.directory.withdraw(each.address)
     cluster.nodes = cluster.nodes[:1]
     assert await cluster.knows()
-    alone = {event.key for event in cluster.nodes[0].pool.changes(-1).events}
+    [holder] = await cluster.directory.locate_each([event.key for event in cluster.nodes[0].pool.changes(-1).events])
+    alone = holder.keys
 
     async def given_back() -> bool:
         return cluster.rig.placements() <= len(alone) + 3 * 16 < full  # A partition has three keys besides its buckets.

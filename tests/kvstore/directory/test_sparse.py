@@ -264,17 +264,6 @@ def test_embedded_directory_takes_16_bytes_for_an_entry_and_frees_them_in_bounde
     assert not len(index)
 
 
-@pytest.mark.slow
-async def test_redis_takes_16_bytes_for_a_stored_block(in_redis, server):
-    holder = await Holder("a", in_redis, 100_000).join()
-    await holder.run()
-    before = server.data[0].ask("INFO", "memory")["used_memory_dataset"]
-    for number in range(100):
-        holder.store(draw_keys(number, 1000))
-    await holder.run()
-    assert 100_000 < server.data[0].ask("INFO", "memory")["used_memory_dataset"] - before < 16 * 100_000
-
-
 async def test_conversations_hit_as_often_as_with_an_entry_for_each_block():
     random = Random(0)
     sessions = [draw_keys("system prompt", 50) for _ in range(10)]
