@@ -1,5 +1,6 @@
 """Real sidecars and clients on stores that take their memory in the background. The kernel says what is allocated."""
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -13,14 +14,20 @@ import numpy as np
 import pytest
 
 from kvferry import Client
+from kvferry.control import ListPrompts, PinPrompt
 from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.auto_sizes import size_store
+from kvferry.kvstore.daemon.pools import memory
 from kvferry.kvstore.daemon.pools.backing import ArenaBacking
 from kvferry.kvstore.growth import Limit
+from kvferry.kvstore.numa import NodeParts, NumaNode
+from kvferry.proto.codec import api
 from kvferry.router.admin.health import list_node_warnings
 from kvferry.transfer.regions import Regions
+from kvferry.types import Pin
 from tests.kvstore.test_auto_sizes import make_host
+from tests.support.daemons import Daemon, directory_server, eventually
 from tests.workers import conftest
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
@@ -124,7 +131,7 @@ def test_store_that_lacks_memory_warns_works_as_a_smaller_one_and_grows_when_mem
     assert not list_warnings(sidecar)
 
 
-def test_full_mount_is_a_warning_and_no_sigbus(host, start_sidecar, connect, monkeypatch):
+def test_mount_that_fills_up_during_a_step_is_a_warning(host, start_sidecar, connect, monkeypatch):
     allocate = os.posix_fallocate
 
     def allocate_until_full(fd, offset, nbytes):
@@ -139,6 +146,44 @@ def test_full_mount_is_a_warning_and_no_sigbus(host, start_sidecar, connect, mon
     assert "No space left on device" in wait_until(lambda: list_warnings(sidecar))[0]
     assert all(put(client, seed, MIB)() for seed in range(1, 5))
     wait_until(lambda: host.measure() <= 3 * MIB)
+
+
+@pytest.mark.slow
+async def test_store_on_a_small_tmpfs_warns_and_gets_no_sigbus(tmp_path):
+    mount = tmp_path / "shm"
+    mount.mkdir()
+    within = ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size=8M none {mount} && exec "$@"', "sh")
+    if await (await asyncio.create_subprocess_exec(*within, "true")).wait():
+        pytest.skip("needs a mount namespace")
+    async with directory_server(tmp_path / "d.sock", knows_blocks=True) as directory:
+        daemon = Daemon("n", tmp_path, f"unix:{tmp_path}/d.sock", "--store-bytes=1GiB", f"--arena-dir={mount}", within=within)
+
+        def overfill():
+            with Client(SPEC, daemon.socket_dir) as client:
+                return all(put(client, seed, 2 * MIB)() for seed in range(8))
+
+        async def is_announced():
+            warnings = [warning for node in await directory.nodes() for warning in list_node_warnings(node)]
+            return any(f"has only 6 of its 1,024 MiB, because too little is left of {mount}" in each for each in warnings)
+
+        try:
+            await daemon.ready(directory)
+            assert await asyncio.to_thread(overfill)
+            await eventually(is_announced, "the directory has the warning", 60)
+        finally:
+            await daemon.close()
+
+
+@pytest.mark.parametrize(("lockable", "num_ports"), [(8 * MIB, 0), (24 * MIB, 1), (1 << 30, 2)])
+def test_store_uses_as_many_nics_as_the_locked_memory_limit_allows(start_sidecar, connect, monkeypatch, lockable, num_ports):
+    sidecar = start_sidecar(store_bytes="12MiB")
+    chosen = []
+    register = memory._register
+    monkeypatch.setattr(memory, "count_lockable_bytes", lambda: lockable)
+    monkeypatch.setattr(memory, "allowed_ports", lambda *_: ("mlx5_0", "mlx5_1"))
+    monkeypatch.setattr(memory, "_register", lambda ports, arena: chosen.append(len(ports)) or register((), arena))
+    assert put(connect(sidecar=sidecar), 0, MIB)()
+    assert chosen == [num_ports]
 
 
 def test_store_uses_only_what_the_nics_have_registered(host, start_sidecar, connect, monkeypatch):
@@ -190,6 +235,50 @@ def test_write_back_follows_the_size_that_the_store_has_reached(host, start_side
     wait_until(lambda: list_warnings(sidecar))
     put(client, 1, MIB * 5 // 8)
     wait_until(lambda: (disk := sidecar.status("store0").disk) and disk.blocks)
+
+
+def test_percentage_quota_follows_the_size_that_the_store_has_reached(host, start_sidecar, connect):
+    host.total = 4 * MIB
+    sidecar = start_sidecar(store_bytes="64MiB", quota="a=50%")
+    client = connect(sidecar=sidecar, namespace="a")
+    put(client, 0, MIB)
+    wait_until(lambda: list_warnings(sidecar))
+    assert all(put(client, seed, MIB)() for seed in range(1, 4))
+    pool = sidecar.status("store0").pool
+    assert pool.cached <= pool.total // 2
+
+
+def test_hard_pin_that_exceeds_the_first_step_is_restored_once_the_store_has_grown(host, start_sidecar, tmp_path):
+    sidecar = start_sidecar(store_bytes="4MiB", disk_dir=tmp_path / "disk", disk_bytes="8MiB")
+
+    def list_prompts():
+        return sidecar.call(api.LIST_PROMPTS, ListPrompts("", 0), "store0").prompts
+
+    with Client(SPEC, sidecar.path) as client:
+        put(client, 1, MIB * 3 // 4)
+        wait_until(lambda: count_bytes(sidecar) > 3 * MIB)
+        [prompt] = list_prompts()
+        sidecar.call(api.PIN_PROMPT, PinPrompt(prompt.key.hex(), Pin.HARD), "store0")
+    sidecar.stop()
+    host.may_grow.clear()
+    sidecar.start()
+    with Client(SPEC, sidecar.path) as client:
+        client.lookup([0] * 4)
+        wait_until(lambda: [each.blocks for each in list_prompts()] == [prompt.blocks])
+        host.may_grow.set()
+        wait_until(lambda: [each.pin for each in list_prompts()] == [Pin.HARD])
+
+
+@pytest.mark.parametrize(("kind", "expected"), [(NodeParts, "0011"), (tuple, "0101")])
+def test_each_range_gets_the_numa_node_of_its_place_in_the_arena(monkeypatch, kind, expected):
+    thread = threading.local()
+    placed = {}
+    monkeypatch.setattr("kvferry.kvstore.populating.prefer_node", lambda node: setattr(thread, "node", node.number))
+    monkeypatch.setattr(os, "posix_fallocate", lambda _, start, nbytes: placed.update({start: str(thread.node)}))
+    with contextlib.closing(arenas.create_sparse_arena(256 * MIB, None)) as arena:
+        for start in range(0, arena.size, 64 * MIB):
+            arena.reserve([range(start, start + 4096)], kind(NumaNode(each, frozenset()) for each in range(2)), lambda: False)
+    assert "".join(placed.values()) == expected
 
 
 def test_released_engine_gets_a_store_that_has_all_its_memory(host, start_sidecar, attach):
