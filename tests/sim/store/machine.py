@@ -50,6 +50,7 @@ from tests.sim.loop import Life, current
 from tests.sim.nodes import run_link
 from tests.sim.store.bucket import ObjectStore
 from tests.sim.store.drives import FileSystem
+from tests.sim.store.growing import Growing
 from tests.sim.store.network import Network, RemoteDirectory
 from tests.sim.store.plan import BLOCK_BYTES, EPOCH_SECONDS, LOG_CAPACITY
 
@@ -132,6 +133,7 @@ class Machine:
         self.files = FileSystem(root, loop, random, plan.io_seconds)
         self.bucket = ObjectStore(loop, random, plan.seed)
         self.directory = RemoteDirectory(self.net)
+        self.growing = Growing(plan, loop)
         self.stores = []
         self.pool_arenas = []  # with their processes
         self.root = root
@@ -168,6 +170,7 @@ class Machine:
         unused = ("FabricMonitor", "Exporter", "LinkService", "StallWatch", "DeviceSocket", "OfferSocket")
         return [
             *self.files.list_patches(),
+            *self.growing.list_patches(),
             *_list_released_patches(),
             *_list_batch_patches(plan),
             *(_list_log_patches() if "floods" in plan.features else ()),
@@ -260,11 +263,13 @@ class Machine:
             current().at_end(lambda: arena.fd < 0 or fcntl.fcntl(arena.fd, fcntl.F_OFD_SETLK, _UNLOCK_ALL))
         return arena
 
-    def _allocate(self, config, nbytes, *_, **__):
+    def _allocate(self, config, nbytes, *_, is_sparse=False, **__):
         fd = os.memfd_create("arena")
         process = current()
-        os.ftruncate(fd, nbytes)
-        arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
+        sparse_bytes = self.growing.choose_size(nbytes) if is_sparse else None
+        os.ftruncate(fd, sparse_bytes or nbytes)
+        arena = arenas.Arena(fd, sparse_bytes or nbytes, arenas.ArenaKind.MEMFD)
+        growth = self.growing.create_growth(config, arena, nbytes) if sparse_bytes else None
         self.pool_arenas.append((process, arena))
 
         def open_generation(node, layout, fingerprint, settled):
@@ -274,8 +279,10 @@ class Machine:
             quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
             numbers = GrantNumbers(Random(self._random.random()))
             clock = node.clock
-            port.store = Store(layout, fingerprint, numbers, clock, port, 0, settled, policy=policy, quotas=quotas)
+            options = {"policy": policy, "quotas": quotas, "num_usable": growth and growth.num_usable}
+            port.store = Store(layout, fingerprint, numbers, clock, port, 0, settled, **options)
             self.stores.append((process, port.store))
+            self.growing.watch(arena, port.store)
             self._data.ports[node.address.node] = port
             paths = {path: _Transport(self._data, path, port) for path in (DataPath.SHM, DataPath.TCP)}
             start = partial(run_link, process)
@@ -285,7 +292,7 @@ class Machine:
 
         adapters = SimpleNamespace(explain=str)
         memory = SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), adapters=adapters, close=lambda: None)
-        memory.growth = None
+        memory.growth = growth
         return memory
 
     def _open_memory_socket(self, path, *arguments):

@@ -65,6 +65,7 @@ class Run:
 
     def check_pools(self):
         """Check each pool's own invariants, and that nothing holds its blocks."""
+        self.machine.growing.check()
         for process, store in self.machine.stores:
             store.check_invariants()
             if process.life is Life.RUNNING and (holdings := store.holdings()):
