@@ -52,6 +52,7 @@ class Sweeper:
         self._overtaken: set[Scope] = set()
         self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
         self._num_unscanned = 0  # The blocks ahead of the running scan, less those that its current step has evicted.
+        self._takes_nearly_all = False  # Whether that scan leaves fewer blocks than the pool's journal has events.
         self._order.on_floor.append(self._void_writes)
         self._order.reporters.append(self.report)
 
@@ -144,6 +145,10 @@ class Sweeper:
             has_blocks = len(pool.stored()) if tenant is None else pool.quotas.blocks(tenant)
             return pool.num_touched - start if has_blocks else 0
 
+        def count_others(pool: BlockPool, _: float) -> int:
+            return 0 if tenant is None else len(pool.stored()) - pool.quotas.blocks(tenant)
+
+        self._takes_nearly_all = not floor.scope.marker and store.ask(count_others) < count_max_events(store.layout.blocks)
         start = 0
         while store is self._node.store_or_none and (num_left := store.ask(count_left)) > 0:
             self._num_unscanned = num_left
@@ -151,6 +156,7 @@ class Sweeper:
             start += SCAN_BLOCKS
             await asyncio.sleep(0)
         self._num_unscanned = 0
+        self._takes_nearly_all = False
 
     async def _sweep_range(self, store: Store, floor: Floor, tenant: Namespace | None, start: int) -> None:
         """Do one step of :meth:`_scan`. Only the blocks that were stored around or after the erase are checked one by one."""
@@ -205,17 +211,16 @@ class Sweeper:
                 self._num_erased[scope] += num_discarded
                 self._num_unscanned = max(0, self._num_unscanned - num_discarded)
             if scope is not None or not is_complete:
-                await self._wait_for_readers(store, num_discarded, scope)
+                await self._wait_for_readers(store, num_discarded)
 
-    async def _wait_for_readers(self, store: Store, num_discarded: int, scope: Scope | None) -> None:
+    async def _wait_for_readers(self, store: Store, num_discarded: int) -> None:
         """Let the readers of the pool's journal follow some evictions, because one that falls behind must list the whole pool.
 
-        That is costly only if much stays, so the erase of a whole model waits for the disk tier alone.
+        That is costly only if much stays, so an erase that takes nearly all blocks waits for the disk tier alone.
         """
         if self._node.disk is not None:
             await self._node.disk.catch_up()
-        takes_all = scope is not None and scope.tenant is None and not scope.marker
-        fraction = 0.0 if takes_all else num_discarded / count_max_events(store.layout.blocks)
+        fraction = 0.0 if self._takes_nearly_all else num_discarded / count_max_events(store.layout.blocks)
         await asyncio.sleep(fraction * _JOURNAL_SECONDS)
 
     @essential("the removal of deleted blocks from disk")

@@ -100,7 +100,6 @@ def test_erase_zeroes_once_what_an_earlier_model_may_have_written(erase, open_st
 
 def test_erase_that_outlasts_its_patience_blames_no_held_blocks_while_it_advances(erase, open_store, record, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.erasing.eraser._POLL_SECONDS", 0.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.order.sweeper._JOURNAL_SECONDS", 0.01, raising=False)
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
     clock = SimpleNamespace(now=lambda: clock.seconds, seconds=node.clock.now())
