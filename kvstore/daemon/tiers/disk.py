@@ -60,6 +60,7 @@ T = TypeVar("T")
 _POLL_SECONDS = 0.1
 _BUSY_POLL_SECONDS = 0.01
 _MAX_THREADS = 16
+_KEPT_PER_STEP = 256  # A reopened disk learns of this many pinned or retained prefixes at a time.
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
 _EVICTION_SECONDS = 2.0
@@ -338,6 +339,8 @@ class DiskTier:
             # A restore that starts before the disk index is fully read may have to release its blocks and start over. A caller
             # with a progress callback may already be using those blocks, so its restore waits for the whole index.
             is_early = came is ignore_progress
+            if self._blocks is not None:
+                await self._blocks.catch_up()  # The restore would otherwise apply a burst of evictions without a pause.
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
@@ -576,8 +579,11 @@ class DiskTier:
                 self._get_roots().follow(files, blocks)
                 self._node.order.clock.observe(blocks.index.last_turn)
                 self._eraser.repeat()
-                for key, level in self._kept.items() if self._kept_in is store else ():
-                    blocks.keep(key, level)
+                for count, key in enumerate(list(self._kept), 1):
+                    if self._kept_in is store:
+                        blocks.keep(key, self._kept.get(key, Keep.NORMAL))
+                    if count % _KEPT_PER_STEP == 0:
+                        await asyncio.sleep(0)
                 return blocks
 
     async def _load(self, files: StripedFiles, blocks: DiskBlocks) -> None:
