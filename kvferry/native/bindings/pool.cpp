@@ -248,12 +248,7 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
             std::reverse(children.begin(), children.end());
             return write_ids(children);
         })
-        .def("count_children", [](Table& t, Object key, size_t max_children) {
-            size_t count = 0;
-            Id id = t.tree.get_first_child(t.tree.find_node(read_key(key)));
-            for (; id && count < max_children; id = t.tree.get_next_sibling(id)) ++count;
-            return count;
-        })
+        .def("count_children", [](Table& t, Object key) { return t.tree.count_children(t.tree.find_node(read_key(key))); })
         .def("get_keys", [](Table& t, Object blocks) {
             return write_all(read_ids(t, blocks), [&](Id id) { return write_key_of(t, id); });
         });

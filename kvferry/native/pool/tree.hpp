@@ -23,6 +23,7 @@ public:
     const Key& get_key(Id node) const { return nodes_[node].key; }
     Id get_parent(Id node) const { return nodes_[node].parent; }
     Id get_stored_parent(Id node) const { return is_block(get_parent(node)) ? get_parent(node) : kNone; }
+    uint32_t count_children(Id node) const { return nodes_[node].num_children; }
     // Children are listed newest first.
     Id get_first_child(Id node) const { return nodes_[node].first_child; }
     Id get_next_sibling(Id node) const { return nodes_[node].siblings.next; }
@@ -57,6 +58,7 @@ public:
         if (!link) link = create_placeholder(key);
         Id parent = link;
         Id sibling = std::exchange(nodes_[parent].first_child, block);
+        ++nodes_[parent].num_children;
         nodes_[block].parent = parent;
         nodes_[block].siblings = {kNone, sibling};
         if (sibling) nodes_[sibling].siblings.previous = block;
@@ -94,8 +96,12 @@ public:
         check(is_leaf(block) == (is_stored && !get_first_child(block)), "leaves must have no children");
         if (!is_stored) return check(!get_parent(block) && !get_first_child(block), "only stored blocks may have links");
         check(find(get_key(block)) == block, "each key must map to its block");
-        for (Id child = get_first_child(block); child; child = get_next_sibling(child))
+        uint32_t num_children = 0;
+        for (Id child = get_first_child(block); child; child = get_next_sibling(child)) {
             check(get_parent(child) == block, "child links must match the parent links");
+            ++num_children;
+        }
+        check(num_children == count_children(block), "a parent must count its children");
         if (Id parent = get_parent(block)) {
             Id before = nodes_[block].siblings.previous;
             check((before ? get_next_sibling(before) : get_first_child(parent)) == block, "a parent must list its children");
@@ -111,6 +117,7 @@ private:
         Id next_in_bucket;
         Id parent;
         Id first_child;
+        uint32_t num_children;
         Links siblings;
     };
 
@@ -154,6 +161,7 @@ private:
     void inherit(Id node, Id from) {
         nodes_[node].next_in_bucket = nodes_[from].next_in_bucket;
         nodes_[node].first_child = std::exchange(nodes_[from].first_child, kNone);
+        nodes_[node].num_children = std::exchange(nodes_[from].num_children, 0);
         for (Id child = get_first_child(node); child; child = get_next_sibling(child)) nodes_[child].parent = node;
     }
 
@@ -162,7 +170,7 @@ private:
         Links own = nodes_[block].siblings;
         (own.previous ? nodes_[own.previous].siblings.next : nodes_[parent].first_child) = own.next;
         if (own.next) nodes_[own.next].siblings.previous = own.previous;
-        if (get_first_child(parent)) return;
+        if (--nodes_[parent].num_children) return;
         if (is_block(parent)) return set_leaf(parent, true);
         find_link(get_key(parent)) = nodes_[parent].next_in_bucket;
         unused_placeholders_.push_back(parent);

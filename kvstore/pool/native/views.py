@@ -169,14 +169,14 @@ class TreeView(Tree):
         self.leaves = cast("dict[Block, None]", leaves)
         forks = _Computed(
             lambda: core.list_parents(0, core.size, only_forks=True),
-            lambda key: core.count_children(key, 2) > 1,
+            lambda key: core.count_children(key) > 1,
             lambda key: dict.fromkeys(slots.view_children(key)),
         )
         self.forks = cast("dict[BlockKey, dict[Block, None]]", forks)
         self.num_children = _Computed(
             lambda: core.list_parents(0, core.size, only_forks=False),
-            lambda key: core.count_children(key, 1),
-            lambda key: core.count_children(key, core.size),
+            core.count_children,
+            core.count_children,
         )
 
     def get_children(self, key: BlockKey) -> Collection[Block]:
