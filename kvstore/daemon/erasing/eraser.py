@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -182,3 +183,18 @@ async def wait_for_tier(
             on_wait(sum(each.num_left for each in unfinished))
             await asyncio.sleep(_POLL_SECONDS)
     return is_done
+
+
+async def wait_while_advancing(order: Order, tier: str, floors: Iterable[Floor], max_idle_seconds: float) -> None:
+    """Do :func:`wait_for_tier`, but return once the tier has made no progress for ``max_idle_seconds``."""
+    last_left = None
+
+    def extend_wait(num_left: int) -> None:
+        nonlocal last_left
+        if num_left != last_left and not timeout.expired():
+            last_left = num_left
+            timeout.reschedule(asyncio.get_running_loop().time() + max_idle_seconds)
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+            await wait_for_tier(order, tier, floors, extend_wait)

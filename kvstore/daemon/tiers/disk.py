@@ -26,7 +26,7 @@ from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.erasing.disk import OpenSweep
 from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
-from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
+from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_while_advancing
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
@@ -437,9 +437,9 @@ class DiskTier:
 
         # If a client has deleted all its values (remove_all), wait for them to leave memory before erasing them from disk. A
         # value that is still in memory keeps its disk space, and could be written to disk again.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_EVICTION_SECONDS):
-                await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
+        await wait_while_advancing(
+            self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker], _EVICTION_SECONDS
+        )
         is_swept = False
         while not is_swept:
             async with self._opening:
