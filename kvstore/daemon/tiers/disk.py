@@ -437,9 +437,8 @@ class DiskTier:
 
         # If a client has deleted all its values (remove_all), wait for them to leave memory before erasing them from disk. A
         # value that is still in memory keeps its disk space, and could be written to disk again.
-        await wait_while_advancing(
-            self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker], _EVICTION_SECONDS
-        )
+        removals = [floor for floor in cutoffs if floor.scope.marker]
+        await wait_while_advancing(self._node.order, "memory", removals, _EVICTION_SECONDS)
         is_swept = False
         while not is_swept:
             async with self._opening:

@@ -5,6 +5,7 @@ import os
 import shutil
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -36,13 +37,13 @@ OTHER_SPEC = replace(SPEC, model="model-b")
 def count(tmp_path, monkeypatch):
     """Count a marker in each tier. The arena of a stopped sidecar is left out: only in this process does it outlive the stop."""
     arenas = []
-    create_arena = memory.create_arena
 
-    def create_and_record(*args, **options):
-        arenas.append(create_arena(*args, **options))
+    def create_and_record(create, *args, **options):
+        arenas.append(create(*args, **options))
         return arenas[-1]
 
-    monkeypatch.setattr(memory, "create_arena", create_and_record)
+    for name in ("create_arena", "create_sparse_arena"):
+        monkeypatch.setattr(memory, name, partial(create_and_record, getattr(memory, name)))
     return lambda name: {
         "memory": sum(arena.array.tobytes().count(markers.make_marker(name)) for arena in arenas if arena.fd >= 0),
         "disk": count_in_files(tmp_path / "disks", name),
