@@ -121,19 +121,22 @@ async def apply_update(order: Order, update: OrderUpdate, gaps: list[int], lead:
     order.note_horizons(update.log_id, update.horizons, update.own_horizons)
     # Before its upgrade, this sidecar got each change from its author, but no watermarks that would show an author to be idle.
     _widen(gaps, [gap if gap > order.upgraded_at else 0 for gap in update.gaps])
+    relayed_gaps = list(gaps)  # Another message of the peer may be applied meanwhile, and reset them.
     for log, data in zip(order.logs, (update.puts, update.deletes), strict=True):
         async for rows in _split(data, _SLICE_ROWS * ROW_BYTES):
             order.receive(update.log_id, log, parse_rows(rows))
     async for rows in _split(update.late, _SLICE_ROWS * ROW_BYTES):
         refused = order.receive_late(parse_rows(rows))
-        _widen(gaps, (refused, refused))
+        _widen(relayed_gaps, (refused, refused))
     own_gaps = [0, 0]  # The sender knows exactly which of its own changes it has forgotten.
     _widen(own_gaps, update.own_horizons)
     async for marks in _split(update.watermarks, _SLICE_WATERMARKS * WATERMARK.size):
         for log_id, mark in parse_watermarks(marks):
-            order.note_watermark(log_id, mark.widen(own_gaps if log_id == update.log_id else gaps))
+            order.note_watermark(log_id, mark.widen(own_gaps if log_id == update.log_id else relayed_gaps))
     if update.is_complete:
-        gaps[:] = 0, 0
+        gaps[:] = (gap if gap > applied else 0 for gap, applied in zip(list(gaps), relayed_gaps, strict=True))
+    else:
+        _widen(gaps, relayed_gaps)
 
 
 def _read_own(log: ChangeLog, position: int) -> tuple[bytes, int]:

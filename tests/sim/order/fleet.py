@@ -147,9 +147,11 @@ class Sidecar:
         fleet.net.listen(self.process, self.entry.control, [[(api.SYNC_ORDER, self._serve)]])
 
     async def _serve(self, update, _):
-        receipt = await self.order.exchange.serve(update, None)
-        self._fleet.on_delivery(self, update)
-        return receipt
+        try:
+            return await self.order.exchange.serve(update, None)
+        finally:  # A message also takes effect if its caller has stopped waiting.
+            if self.order.exchange._loaded.is_set():
+                self._fleet.on_delivery(self, update)
 
 
 class Fleet:

@@ -36,15 +36,19 @@ class Plan:
 def draw_plan(seed, *, has_release):
     random = Random(f"order {seed}")
     released_share = random.choice((0.0, 0.0, 0.2, 0.8))
+    writing = random.choice(("few", "few", "steady", "floods", "floods"))
+    faults = random.sample(_FAULTS, random.choice((1, 1, 2, 3)))
+    if writing == "floods" and random.random() < 0.7:  # Both sides of a partition can forget what the other lacks.
+        faults[0] = "partition"
     return Plan(
         seed=seed,
         num_sidecars=random.choice((4, 6, 6, 9, 9, 12, 12, 16, 24, 40)),
         num_rounds=random.choice((1, 2)),
-        writing=random.choice(("few", "few", "steady", "floods", "floods")),
+        writing=writing,
         released_share=released_share if has_release else 0.0,
         kv_only_share=random.choice((0.0, 0.0, 0.5)),
         lag_seconds=random.choice((0.0, 0.0, 30.0)),
-        faults=tuple(random.sample(_FAULTS, random.choice((1, 1, 2, 3)))),
+        faults=tuple(faults),
     )
 
 
@@ -142,7 +146,7 @@ class World:
         groups = [group for group in self._list_groups() if group]
         for group in groups:
             await self._write(2, 0.1, group)
-        sizes = [self._random.choice((0, _SMALL_LOG, 2 * _SMALL_LOG, 2 * _SMALL_LOG)) for _ in groups]
+        sizes = [self._random.choice((0, 0, _SMALL_LOG, 2 * _SMALL_LOG, 2 * _SMALL_LOG)) for _ in groups]
         await asyncio.gather(*(self._write(size, 8.0, group) for size, group in zip(sizes, groups, strict=True)))
 
     async def _erase(self):
