@@ -83,7 +83,7 @@ class OpenSweep:
         rows = table.rows[slots]
         survives = self._floors.select_surviving_copies(rows)
         weights = np.where(survives | ~has_parent(rows), _SLOW_WEIGHT, 1)
-        num_done = max(1, np.count_nonzero(weights.cumsum() <= _SLICE))
+        num_done = int(np.count_nonzero(weights.cumsum() <= _SLICE))
         is_due = rows[:, TURN] == turns
         is_due[num_done:] = False
         records = list(map(table.read, table.select_used(slots[is_due & survives]).tolist()))
