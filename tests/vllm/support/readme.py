@@ -15,7 +15,7 @@ def _read_arguments(program, directory):
 
 
 def read_router_flags(directory):
-    [flags] = _read_arguments("~/router/bin/kvferry router --host 0.0.0.0 --port 8080", directory)
+    [flags] = _read_arguments("~/router/bin/kvferry router --host :: --port 8080", directory)
     return flags
 
 
