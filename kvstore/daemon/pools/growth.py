@@ -69,7 +69,7 @@ class Growth:
         self._store: Store | None = None
         self._num_refusals = 0  # The store's count when it last got blocks.
         self._obstacle: Room | None = None
-        self._is_started = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._is_settled = asyncio.Event()
         self._stepping = asyncio.Lock()
 
@@ -105,13 +105,13 @@ class Growth:
         self._store = store
         self._num_refusals = 0
         self._publish()
-        self._is_started.set()
+        self._wakeup.set()
 
     async def complete(self, on_progress: Callable[[int], None]) -> None:
         """Wait until the whole arena has memory, and report the bytes reserved meanwhile. Raises MemoryUnavailableError."""
-        self._is_started.set()
         if self._obstacle is not None:
             await self._step()
+        self._wakeup.set()
         while not self._is_settled.is_set():
             on_progress(self._stripes.count_bytes(self._reserved))
             await wait_for_event(self._is_settled, _PROGRESS_SECONDS)
@@ -126,14 +126,16 @@ class Growth:
     @restarting("the store's growth")
     async def run(self) -> None:
         """Grow the store until it has its whole arena."""
-        await self._is_started.wait()
+        if self._obstacle is None:
+            await self._wakeup.wait()
         pause = 0.0
         while not self._is_complete:
             if self._obstacle is None:
                 pause = 0.0
             else:
                 pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-                await asyncio.sleep(pause)
+                self._wakeup.clear()
+                await wait_for_event(self._wakeup, pause)
             # Memory that a stopped engine has freed is not taken, because it needs that to start again.
             if self._obstacle is None or self.is_attached():
                 try:

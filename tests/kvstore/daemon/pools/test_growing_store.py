@@ -216,7 +216,9 @@ def test_three_engines_that_start_at_once_on_one_gpu_end_at_half_of_the_host(hos
         assert 0.48 < host.measure() / host.total < 0.52
 
 
-def test_incomplete_store_moves_its_memory_for_another_layout(host, start_sidecar):
+def test_incomplete_store_moves_its_memory_for_another_layout(host, start_sidecar, monkeypatch):
+    for name in ("_MIN_RETRY_SECONDS", "_MAX_RETRY_SECONDS"):  # The new layout must not wait for the next retry.
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.pools.growth.{name}", 3600.0)
     host.total = 4 * MIB
     sidecar = start_sidecar(store_bytes="12MiB")
     with Client(None, sidecar.path) as client:
