@@ -174,12 +174,14 @@ class DiskBlocks:
         A newly cached block may already have a copy on disk. When there is nothing to write, some of those copies are verified
         instead.
         """
-        await self.catch_up()
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
             await self._sync()
         if self._unverified and not self._backlog.num_due:
             await self._verify_batch()
         async with self._placing:
+            await self.catch_up()
+            # Placing a group takes milliseconds. Without this pause, all writers would do it in one turn of the event loop.
+            await asyncio.sleep(0)
             placed = await self._place_group()
         if not placed:
             await self._update(lambda: None)  # An empty update retries any earlier write to the index file that has failed.
