@@ -135,6 +135,16 @@ def writer_copies_the_next_block(copy_out, blocks, placed):
     return copy_out(blocks, [(block ^ 1, record) for block, record in placed])
 
 
+@_replaces("kvstore.daemon.pools.store.Store._require_grown", "needless eviction")
+def growing_store_evicts(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.pools.store.Store.grow", "unbacked memory|wrong bytes")
+def block_is_usable_before_it_has_memory(grow, store, num_usable, *, is_growing):
+    grow(store, min(num_usable + 1, store.layout.blocks), is_growing=is_growing)
+
+
 # The scenario in which to look for each bug. The bugs above need the faults of one host, and those below the default mix.
 SCENARIO_OF_BUG = dict.fromkeys(PLANTED, "host")
 SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
