@@ -186,10 +186,11 @@ class Arena:
             return
         if self.kind is ArenaKind.ATTACHED:
             arena_locks.unlock(self.fd)
-            # Unmapping holds the address space's lock for as long as it takes to drop all page tables, so drop those in pieces.
-            if self.size > _MAX_BLOCKING_UNMAP_BYTES:
-                with suppress(RuntimeError):
-                    threading.Thread(target=_unmap_gradually, args=(self.array,), name="kvferry-unmap", daemon=True).start()
+        # Unmapping holds the address space's lock for as long as it takes to drop all page tables, so a thread drops those in
+        # pieces. A sidecar's staging pool is exempt, because its memory must be free before a larger one is allocated.
+        if self.size > _MAX_BLOCKING_UNMAP_BYTES and (self.is_sparse or self.kind is ArenaKind.ATTACHED):
+            with suppress(RuntimeError):
+                threading.Thread(target=_unmap_gradually, args=(self.array,), name="kvferry-unmap", daemon=True).start()
         if self._sparse_fd >= 0:
             os.close(self._sparse_fd)
             self._sparse_fd = -1

@@ -329,3 +329,13 @@ def test_worker_sees_and_prefaults_only_what_the_sidecar_has_reserved():
             wait_until(lambda: count_mapped() >= 2 * MIB)
             assert os.fstat(owner.fd).st_blocks * 512 <= 4 * MIB
         assert not worker.is_backed(2 * MIB, 3 * MIB)
+
+
+def test_large_store_is_unmapped_in_pieces_on_another_thread(monkeypatch):
+    pieces = []
+    monkeypatch.setattr(arenas, "drop_page_tables", lambda part: pieces.append((threading.get_ident(), part.ctypes.data)))
+    arena = arenas.create_sparse_arena(1 << 30, None)
+    addresses = set(range(arena.array.ctypes.data, arena.array.ctypes.data + arena.size, 64 * MIB))
+    arena.close()
+    wait_until(lambda: addresses <= {address for _, address in pieces})
+    assert threading.get_ident() not in {thread for thread, _ in pieces}
