@@ -1,5 +1,7 @@
 """What the disk tier does for one request does not depend on how many other blocks the pool has."""
 
+import asyncio
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from random import Random
@@ -20,11 +22,44 @@ OWNER = OwnerId("r/prefill")
 KEYS = [BlockKey(number.to_bytes(16)) for number in range(1, 10_001)]
 
 
-async def test_restore_does_not_wait_for_a_new_disk_to_list_a_full_pool(tmp_path, monkeypatch):
-    layout = replace(LAYOUT, blocks=len(KEYS))
-    store = Store(layout, FINGERPRINT, GrantNumbers(Random(1)), ManualClock(1.0), None, 0, lambda _: None)
-    store.seal(OWNER, store.acquire(OWNER, (), len(KEYS)).blocks, KEYS)
+def make_full_store(num_blocks):
+    store = Store(
+        replace(LAYOUT, blocks=num_blocks), FINGERPRINT, GrantNumbers(Random(1)), ManualClock(1.0), None, 0, lambda _: None
+    )
+    store.seal(OWNER, store.acquire(OWNER, (), num_blocks).blocks, KEYS[:num_blocks])
     store.release(OWNER)
+    return store
+
+
+async def test_writers_place_their_blocks_in_separate_turns_of_the_event_loop(tmp_path, monkeypatch):
+    store = make_full_store(1024)
+    files = opened(tmp_path, slots=1024)
+    index = DiskIndex(files.slots)
+    place = index.place
+    turn = 0
+    num_placed = Counter()
+
+    def place_and_count(*arguments):
+        num_placed[turn] += 1
+        return place(*arguments)
+
+    monkeypatch.setattr(index, "place", place_and_count)
+    with ThreadPoolExecutor(1) as threads:
+        blocks = DiskBlocks(store, np.zeros(store.layout.pool_bytes, np.uint8), files, index, threads, lambda: True)
+        for _ in range(8):
+            blocks.count_writes()
+        writing = asyncio.gather(*(blocks.write() for _ in range(4)))
+        while num_placed.total() < 1024 and not writing.done():
+            turn += 1
+            await asyncio.sleep(0)
+        assert await writing == [256] * 4
+    files.close()
+    assert max(num_placed.values()) == 256
+
+
+async def test_restore_does_not_wait_for_a_new_disk_to_list_a_full_pool(tmp_path, monkeypatch):
+    store = make_full_store(len(KEYS))
+    layout = store.layout
     read_changes = store.read_changes
     events = []
 
@@ -43,7 +78,7 @@ async def test_restore_does_not_wait_for_a_new_disk_to_list_a_full_pool(tmp_path
         await blocks.restore([BlockKey(bytes(16))], 0, OWNER)
         assert {event.key for event in events} >= set(KEYS[-1000:]), "evictions are never left for later"
         assert len(events) <= 2048
-        for _ in range(len(KEYS) // 512):
+        for _ in range(len(KEYS) // 128):
             blocks.count_writes()
     files.close()
     assert {event.key for event in events} == set(KEYS)
