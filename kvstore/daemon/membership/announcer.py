@@ -183,7 +183,8 @@ class Reporter:
         if isinstance(self._directory, EmbeddedDirectory):
             if isinstance(content, Tiers) and len(content.disk.slots) > _MAX_SLOTS_IN_OWN_DIRECTORY:
                 content = pool
-            is_new_and_large = self._followed is None and len(blocks.slots) > _MAX_BLOCKS_WITHOUT_READER
+            capacity = pool.layout.blocks if isinstance(pool, Store) else len(blocks.slots)  # A store may still be growing.
+            is_new_and_large = self._followed is None and capacity > _MAX_BLOCKS_WITHOUT_READER
             if is_new_and_large and not await self._has_reader():
                 return None
         is_sparse = self._coverage.is_sparse(asyncio.get_running_loop().time())
