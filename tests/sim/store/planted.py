@@ -150,6 +150,7 @@ SCENARIO_OF_BUG = dict.fromkeys(PLANTED, "host")
 SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
 SCENARIO_OF_BUG["joint_write_waits_for_ever"] = "joint"
 SCENARIO_OF_BUG["holder_lends_after_missing_changes"] = "absence"
+SCENARIO_OF_BUG["sidecar_serves_before_it_catches_up"] = "absence"
 SCENARIO_OF_BUG["tails_are_not_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["only_full_runs_are_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["eviction_leaves_tails_in_the_bucket"] = "hybrid"
