@@ -27,6 +27,7 @@ from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import InternalError
 from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.directory import Directory
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.proto.codec.channels import Channels
@@ -174,8 +175,9 @@ async def _wait_for_placement(directory: Directory, pair: Pair, namespace: Names
     """Wait until the directory lists a node that stores every block of ``tokens``."""
     worker = pair.prefill.worker
     keys = block_keys(namespace, worker.fingerprint, worker.layout.block_tokens, tokens)
+    listing = await directory.nodes()
     async with asyncio.timeout(_PLACEMENT_TIMEOUT_SECONDS):
-        while not any(replica.blocks == len(keys) for replica in await directory.locate(keys)):  # noqa: ASYNC110 - remote state
+        while not await find_whole_holders(directory, keys, listing, len(listing)):  # noqa: ASYNC110 - remote state
             await asyncio.sleep(_POLL_SECONDS)
 
 
