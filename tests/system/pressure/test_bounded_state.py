@@ -34,6 +34,7 @@ NUM_ROUNDS = 24
 SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, logging.Logger)
 # Timers decide the size of these. They hold idle connections, or copies of a pool's keys.
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
+UNSTEADY += ("EntryTable.", "Selection.", "SparseContents.")
 # These fill and empty in turn. Their bounds have tests of their own.
 UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier")
 # These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
