@@ -20,7 +20,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.rows import Mask, Rows
 from kvferry.kvstore.disk.search import KeyPattern
 
-# An entry takes about 70 bytes in Redis, and a match ends this many blocks after its last anchor on average.
+# An entry takes about 60 bytes in Redis, and a match ends this many blocks after its last anchor on average.
 SPACING = 16
 # A reader looks up this many keys after those that it has, to find where short prefixes end. After that, anchors suffice.
 _NUM_DENSE_KEYS = 256
