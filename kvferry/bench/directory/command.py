@@ -184,7 +184,7 @@ def _build_reports(address: NodeAddress, number: int, num_blocks: int) -> list[I
     """Return the reports that a sidecar sends for a full pool."""
     pool = _fill_pool(number, num_blocks)
     contents = SparseContents(address, pool, pool, None)
-    reports = []
+    reports: list[InventoryReport] = []
     while contents.has_work or contents.inventory.num_unreported:
         contents.step()
         report = contents.inventory.report()
