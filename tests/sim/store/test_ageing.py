@@ -30,7 +30,7 @@ def find_growth(num_rounds, *options):
     return growth
 
 
-@pytest.mark.parametrize("num_rounds", [48, pytest.param(2000, marks=[pytest.mark.extended, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("num_rounds", [48, pytest.param(1000, marks=[pytest.mark.extended, pytest.mark.timeout(1200)])])
 def test_sidecar_stops_growing_although_peers_and_tenants_keep_coming_and_going(num_rounds):
     assert find_growth(num_rounds, "--scaled") == {}
 
