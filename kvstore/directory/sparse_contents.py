@@ -23,6 +23,8 @@ _KEYS_PER_STEP = 1024
 # A step of a listing scans at most this many batches, each of about _SLOTS_PER_BATCH blocks.
 _BATCHES_PER_STEP = 8
 _SLOTS_PER_BATCH = 2048
+# A listing does not tell which blocks are new, so a resync also reads this many past events. A full directory keeps their keys.
+_NUM_REPLAYED_EVENTS = 4096
 
 # Keys, and whether they are the ends of prefixes.
 _Batch = tuple[list[BlockKey], bool]
@@ -53,6 +55,7 @@ class SparseContents:
         if disk is not None:
             disk.reported.clear()  # Only a report of every key uses it.
         self._start_listing()
+        self._pool_position = max(0, self._pool_position - _NUM_REPLAYED_EVENTS)
 
     @property
     def has_work(self) -> bool:

@@ -76,7 +76,8 @@ async def test_growing_prefix_is_located_whole_from_its_first_key_anchors_and_la
 
 
 @pytest.mark.parametrize("tier", ["memory", "memory before the start", "disk", "disk before the start"])
-async def test_values_tails_and_pages_of_extra_pools_are_found_where_their_lookups_start(embedded, tier):
+async def test_values_tails_and_pages_of_extra_pools_are_found_where_their_lookups_start(embedded, tier, monkeypatch):
+    monkeypatch.setattr(sparse_contents, "_NUM_REPLAYED_EVENTS", 0)
     prefix = PLAIN[:10]
     value = PLAIN[10:13]
     tail = list(map(mark_tail, PLAIN[13:19]))
@@ -206,6 +207,15 @@ async def test_directory_that_cannot_take_every_key_for_a_released_sidecar_gets_
     holder.store(keys := draw_keys(0, 400))
     assert "directory is full" in await holder.run(20)
     assert await embedded.locate(keys) == (Replica(holder.address, 400),)
+
+
+async def test_resync_into_a_full_directory_keeps_the_newest_prefix(embedded, monkeypatch):
+    monkeypatch.setattr(placements, "_MAX_PLACEMENTS", 5)
+    holder = await Holder("a", embedded, 64).join()
+    for first in range(0, 40, 5):
+        holder.store(PLAIN[first : first + 5])
+    await holder.run(6)
+    assert await embedded.locate(PLAIN[35:40]) == (Replica(holder.address, 5),)
 
 
 @pytest.mark.slow
