@@ -11,7 +11,7 @@ from rich.table import Table
 
 from kvferry.bench.interrupts import run_interruptibly
 from kvferry.bench.scale.config import BenchScaleConfig
-from kvferry.bench.scale.measurement import measure
+from kvferry.bench.scale.measurement import measure, measure_first_use
 from kvferry.bench.scale.results import HOST_BLOCKS, HOST_BYTES, NUM_HOSTS, SizeResult, project_directory, project_seconds
 from kvferry.bench.scale.store import Workload
 from kvferry.common.terminal import create_console
@@ -24,6 +24,7 @@ _LARGE_PREFIX_BLOCKS = 32
 _TINY_BLOCK_BYTES = 64
 _TINY_PREFIX_BLOCKS = 512
 _MIN_PREFIXES = 4
+_MAX_SPARSE_BYTES = 2 << 30
 _LABELS = {
     "start": "Start of the sidecar",
     "first_put": "First put",
@@ -47,6 +48,8 @@ def run(config: BenchScaleConfig) -> int:
     by_bytes = {size: _measure(large, size // large.block_bytes, config.rounds) for size in sorted(set(config.sizes))}
     by_blocks = {blocks: _measure(tiny, blocks, config.rounds) for blocks in sorted(set(config.blocks))}
     at_host_bytes = project_seconds(by_bytes, HOST_BYTES)
+    if at_host_bytes:
+        at_host_bytes |= _measure_sparse_terabyte(large, config.rounds)
     at_host_blocks = project_seconds(by_blocks, HOST_BLOCKS)
     directory = project_directory(list(by_blocks.values()))
     if config.json:
@@ -80,6 +83,13 @@ def _check_sizes(config: BenchScaleConfig) -> None:
 def _measure(workload: Workload, num_blocks: int, num_rounds: int) -> SizeResult:
     with run_directory(None) as run_dir:
         return run_interruptibly(measure(run_dir, workload, num_blocks, num_rounds))
+
+
+def _measure_sparse_terabyte(workload: Workload, num_rounds: int) -> dict[str, float]:
+    """Return the seconds of the first operations on a store of 1 TB. They need little of its memory, and thus no projection."""
+    with run_directory(None) as run_dir:
+        result = run_interruptibly(measure_first_use(run_dir, workload, HOST_BLOCKS, num_rounds, _MAX_SPARSE_BYTES))
+    return {operation: cost.seconds for operation, cost in result.costs.items()}
 
 
 def _show(

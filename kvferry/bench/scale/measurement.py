@@ -38,6 +38,14 @@ async def measure(run_dir: Path, workload: Workload, num_blocks: int, num_rounds
         return await measurement.run(num_rounds)
 
 
+async def measure_first_use(run_dir: Path, workload: Workload, num_blocks: int, num_rounds: int, max_bytes: int) -> SizeResult:
+    """Measure only the first operations, on stores that stop growing at ``max_bytes`` and so can have any size."""
+    async with AsyncExitStack() as stack:
+        measurement = _Measurement(stack, run_dir, workload, num_blocks, max_bytes)
+        await measurement.use_new_stores(num_rounds)
+        return measurement.summarize()
+
+
 class _Meter:
     """Measures the cost of what happens between :meth:`start` and :meth:`read`."""
 
@@ -70,8 +78,9 @@ class _Meter:
 class _Measurement:
     _router: ProbedProcess
 
-    def __init__(self, stack: AsyncExitStack, run_dir: Path, workload: Workload, num_blocks: int) -> None:
+    def __init__(self, stack: AsyncExitStack, run_dir: Path, workload: Workload, num_blocks: int, max_bytes: int = 0) -> None:
         self._stack = stack
+        self._max_bytes = max_bytes
         self._run_dir = run_dir
         self._workload = workload
         self._result = SizeResult(num_blocks * workload.block_bytes, num_blocks)
@@ -81,16 +90,22 @@ class _Measurement:
         self._directory = GrpcDirectory(f"unix:{run_dir}/directory.sock", _CALL_SECONDS)
         stack.push_async_callback(self._directory.close)
 
-    async def run(self, num_rounds: int) -> SizeResult:
+    async def use_new_stores(self, num_rounds: int) -> tuple[Store, Store]:
+        """Time the first operations on a new holder in each round. Return the last holder and the peer."""
         await self._start_router()
         peer = await self._start_sidecar("peer")
         await peer.client.lookup([0])
         await peer.find(self._directory)
+        await peer.wait_until_grown()  # Its growth would compete with the holder's for the CPUs.
         holder = await self._use_new_store("holder0", peer)
         for number in range(1, num_rounds):
             await holder.client.close()
             await holder.process.stop()
             holder = await self._use_new_store(f"holder{number}", peer)
+        return holder, peer
+
+    async def run(self, num_rounds: int) -> SizeResult:
+        holder, peer = await self.use_new_stores(num_rounds)
         samples = await self._fill_and_report(holder)
         for _ in range(num_rounds):
             async with self._timing("status", holder):
@@ -107,6 +122,9 @@ class _Measurement:
             await peer.erase(TENANT)
         if await peer.count_cached():
             raise InternalError("an erase has left blocks in the store")
+        return self.summarize()
+
+    def summarize(self) -> SizeResult:
         self._result.costs = {name: summarize(rounds) for name, rounds in self._rounds.items()}
         return self._result
 
@@ -130,6 +148,8 @@ class _Measurement:
         store = Store(name, self._run_dir, self._workload)
         self._stack.push_async_callback(store.close)
         await store.start(self._result.store_bytes, f"unix:{self._run_dir}/relay.sock")
+        if self._max_bytes:
+            store.process.limit_memory(self._max_bytes)
         return store
 
     async def _use_new_store(self, name: str, peer: Store) -> Store:
@@ -166,7 +186,7 @@ class _Measurement:
     async def _fill(self, store: Store) -> list[tuple[BlockKey, ...]]:
         """Put prefixes until the store is full, and return the keys of a sample of those that it has.
 
-        A store that is still growing may evict some of them, so it can take more than one pass.
+        A store that has stopped growing evicts some of them, and is never full.
         """
         capacity = self._result.blocks
         prefixes: list[int] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import resource
 import signal
 import time
 from asyncio.subprocess import PIPE, Process
@@ -57,6 +58,10 @@ class ProbedProcess:
         """Return its private resident memory."""
         status = Path(f"/proc/{self._process.pid}/status").read_text()
         return 1024 * int(status.partition("RssAnon:")[2].split()[0])
+
+    def limit_memory(self, nbytes: int) -> None:
+        """Make a sidecar's stores stop growing before its resident size reaches ``nbytes``."""
+        resource.prlimit(self._process.pid, resource.RLIMIT_RSS, (nbytes, nbytes))
 
     async def stop(self) -> None:
         """Let it leave the directory and exit."""

@@ -65,6 +65,7 @@ class Store:
 
     async def start(self, store_bytes: int, directory: str) -> None:
         """Start the sidecar, and wait until it listens."""
+        self._store_bytes = store_bytes
         socket_dir = self._run_dir / self._name
         flags = [f"--node={self._name}", f"--socket-dir={socket_dir}", f"--store-bytes={store_bytes}"]
         flags += [f"--directory={directory}", "--pool-bytes=1MiB", "--ready-fd=1"]
@@ -87,6 +88,7 @@ class Store:
             return False
 
         await wait_until(is_listed, "the directory did not list a store")
+        self._directory = directory
         self._channel = await self._stack.enter_async_context(rpc.connect(self.info.control))
 
     async def put(self, prefix: int, num_blocks: int | None = None) -> None:
@@ -101,6 +103,16 @@ class Store:
 
     async def count_cached(self) -> int:
         return (await self._call(api.GET_STATUS, Empty())).pool.cached
+
+    async def wait_until_grown(self) -> None:
+        """Wait until the store has all its memory, or has stopped short of it."""
+
+        async def is_grown() -> bool:
+            status = await self._call(api.GET_STATUS, Empty())
+            is_complete = status.pool.total * self._workload.block_bytes >= self._store_bytes
+            return is_complete or any(info.memory_error for info in await self._directory.nodes())
+
+        await wait_until(is_grown, "a store did not stop growing")
 
     async def has(self, keys: Sequence[BlockKey]) -> bool:
         return await self._call(api.FIND_BLOCKS, FindBlocks(tuple(keys))) == len(keys)
