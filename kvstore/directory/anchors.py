@@ -2,7 +2,8 @@
 
 A key stands for its whole prefix, so one in 16 is enough to find the holder, which can then say how far the match goes. These
 *anchors* are chosen by their bytes, so holder and reader agree even if they count blocks from different starts. A holder also
-reports the key at which a lookup can start, and the last key of each prefix, so that short prefixes are found too.
+reports the key at which a lookup can start, the first key of each branch, and the last key of each prefix, so that short
+prefixes are found too.
 
 Releases must agree on :func:`is_anchor`; see docs/design/formats.md.
 """

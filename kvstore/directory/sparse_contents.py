@@ -1,4 +1,7 @@
-"""Collects the anchors, starts and ends of the prefixes in a pool and on its disk, in steps of bounded cost."""
+"""Collects the anchors, starts, branches and ends of the prefixes in a pool and on its disk, in steps of bounded cost.
+
+A *branch* is a block with siblings. It tells the holder of a short document from the many nodes that share its system prompt.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,8 @@ _BATCHES_PER_STEP = 8
 _SLOTS_PER_BATCH = 2048
 # A listing does not tell which blocks are new, so a resync also reads this many past events. A full directory keeps their keys.
 _NUM_REPLAYED_EVENTS = 4096
+# A block becomes a branch when it gets its first sibling. Listing more siblings than this for each new one would cost too much.
+_MAX_REVISITED_SIBLINGS = 16
 
 # Keys, and whether they are the ends of prefixes.
 _Batch = tuple[list[BlockKey], bool]
@@ -104,9 +109,10 @@ class SparseContents:
         stored = [event for event in changes.events if isinstance(event, Stored)]
         continued = {event.parent for event in stored if not is_start(event.key, event.parent)}
         touched = [event.key for event in changes.events if isinstance(event, Removed) and event.key in self.selection]
+        forks = self._find_forks(stored)
         for event in stored:
             key = event.key
-            if is_anchor(key) or is_start(key, event.parent):
+            if is_anchor(key) or is_start(key, event.parent) or event.parent in forks:
                 self._ends.pop(key)
             elif key in continued:
                 continue
@@ -114,10 +120,25 @@ class SparseContents:
                 self._ends.put(key)
             self.selection.add_recent(key)
             touched.append(key)
+        for key in self._list_earlier_branches(forks):
+            self._ends.pop(key)
+            self.selection.add_older(key)
+            touched.append(key)
         for parent in continued:
             if parent is not None and parent in self._ends:
                 self._drop(parent)
         self._drop_missing(touched)
+
+    def _find_forks(self, stored: Sequence[Stored]) -> set[BlockKey]:
+        """Return the parents of new blocks that have several children."""
+        forks = self._blocks.tree.forks
+        return {event.parent for event in stored if event.parent is not None and event.parent in forks}
+
+    def _list_earlier_branches(self, forks: set[BlockKey]) -> Iterator[BlockKey]:
+        tree = self._blocks.tree
+        for fork in sorted(forks):
+            if tree.num_children.get(fork, 0) <= _MAX_REVISITED_SIBLINGS:
+                yield from (key for child in list(tree.get_children(fork)) if (key := child.key))
 
     def _follow_disk(self, disk: DiskIndex) -> None:
         entries = disk.journal.read(self._disk_position, _KEYS_PER_STEP)
@@ -127,7 +148,7 @@ class SparseContents:
         touched = []
         for key, detail in entries:
             self._disk_position += 1
-            if not isinstance(detail, Removal) and (is_anchor(key) or is_start(key, detail)):
+            if not isinstance(detail, Removal) and _is_reported_from_disk(disk, key, detail):
                 self.selection.add_older(key)
             if key in self.selection:
                 touched.append(key)
@@ -167,6 +188,11 @@ class SparseContents:
         self.selection.discard(key)
 
 
+def _is_reported_from_disk(disk: DiskIndex, key: BlockKey, parent: BlockKey | None) -> bool:
+    is_branch = parent is not None and disk.num_children.get(parent, 0) > 1
+    return is_branch or is_anchor(key) or is_start(key, parent)
+
+
 def _list_pool(pool: BlockPool) -> Iterator[_Batch]:
     stored = pool.stored()
     for keys in pool.scan_roots():
@@ -179,6 +205,8 @@ def _list_pool(pool: BlockPool) -> Iterator[_Batch]:
             if is_anchor(key) or ((block := stored.get(key)) is not None and is_start(key, block.parent)):
                 selected.append(key)
         yield selected, False
+    for keys in pool.tree.scan_branches():
+        yield keys, False
     for keys in pool.tree.scan_ends(with_forks=False):
         yield keys, True
 
@@ -192,5 +220,7 @@ def _list_disk(disk: DiskIndex) -> Iterator[_Batch]:
         links = zip(list_keys(candidates), list_keys(candidates, PARENT), strict=True)
         selected = [key for key, parent in links if is_anchor(key) or is_start(key, parent)]
         yield list_keys(rows[~is_child]) + selected, False
+        branches = disk.select_branches(table.list_used(start, _SLOTS_PER_BATCH))
+        yield list_keys(table.rows[branches]), False
         leaves = disk.select_leaves(table.list_used(start, _SLOTS_PER_BATCH))
         yield list_keys(table.rows[leaves]), True

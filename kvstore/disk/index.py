@@ -185,6 +185,10 @@ class DiskIndex:
         """
         return self._victims.get_ranks(slots)
 
+    def select_branches(self, slots: Slots) -> Slots:
+        """Return those of ``slots`` whose blocks have siblings."""
+        return self._children.select_branches(slots[has_parent(self.slots.rows[slots])])
+
     def select_forks(self, slots: Slots) -> Slots:
         """Filter the disk ``slots`` down to one block for each point where stored prefixes branch.
 

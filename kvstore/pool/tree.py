@@ -146,6 +146,11 @@ class Tree:
         """Return the key and parent of the stored blocks among ``keys`` and of their ancestors, parents before children."""
         return [(key, block.parent) for key, block in chains.find_with_ancestors(self.stored, keys).items()]
 
+    def scan_branches(self) -> Iterator[list[BlockKey]]:
+        """Yield the keys of the blocks that have siblings, in batches between which the tree may change."""
+        for children in list(self.forks.values()):
+            yield [key for block in list(children) if (key := block.key)]
+
     def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
         """Yield the keys of the blocks without children and, if ``with_forks`` is set, of those with several.
 

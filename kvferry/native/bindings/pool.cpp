@@ -272,6 +272,10 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
             Ids roots = select(t, start, count, [&](Id id) { return !t.tree.get_parent(id); });
             return write_all(roots, [&](Id id) { return write_key_of(t, id); });
         })
+        .def("list_branches", [](Table& t, size_t start, size_t count) {
+            auto is_branch = [&](Id id) { return t.tree.get_parent(id) && t.tree.count_children(t.tree.get_parent(id)) > 1; };
+            return write_all(select(t, start, count, is_branch), [&](Id id) { return write_key_of(t, id); });
+        })
         .def("list_leaves", [](Table& t, size_t start, size_t count) {
             return write_ids(select(t, start, count, [&](Id id) { return t.tree.is_leaf(id); }));
         })

@@ -198,6 +198,10 @@ class TreeView(Tree):
         found = self._core.find_ancestors(keys, only_whole=False)
         return zip(self._core.get_keys(found), map(self._core.get_parent, found), strict=True)
 
+    def scan_branches(self) -> Iterator[list[BlockKey]]:
+        for start in range(0, self._core.size, SCAN_BLOCKS):
+            yield self._core.list_branches(start, SCAN_BLOCKS)
+
     def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
         core = self._core
         for start in range(0, core.size, SCAN_BLOCKS):

@@ -91,7 +91,33 @@ async def test_values_tails_and_pages_of_extra_pools_are_found_where_their_looku
     await holder.run()
     starts = [prefix[0], value[0], tail[0], *pages[::3]]
     assert await list_reported(embedded, starts) == starts
-    assert not await list_reported(embedded, prefix[1:-1] + tail[1:-1])
+    assert not await list_reported(embedded, prefix[1:6] + prefix[7:-1] + tail[1:-1])  # The tail makes prefix[6] a branch.
+
+
+@pytest.mark.parametrize("tier", ["memory", "memory before the start", "disk", "disk before the start"])
+async def test_short_documents_behind_a_system_prompt_that_many_nodes_have_are_located(embedded, tier, monkeypatch):
+    monkeypatch.setattr(sparse_contents, "_NUM_REPLAYED_EVENTS", 0)
+    system_prompt = PLAIN[:4]
+    for name in "uvwxyz":
+        other = await Holder(name, embedded, 64).join()
+        other.store(system_prompt)
+        await other.run()
+    disk = DiskIndex(64)
+    holder = await Holder("a", embedded, 64, disk).join()
+    prompts = [system_prompt + PLAIN[first : first + 5] for first in (10, 20, 30)]
+    for number, keys in enumerate(prompts):
+        if "before" not in tier:
+            await holder.run()
+        if "memory" in tier:
+            holder.store(keys)
+        elif number:
+            write_to_disk(disk, keys[4:], system_prompt[-1])
+        else:
+            write_to_disk(disk, keys)
+    await holder.run()
+    for keys in prompts[1:] if tier == "disk" else prompts:  # The first branch reaches a real disk through memory.
+        other_question = keys[:-1] + PLAIN[40:42]
+        assert [each.address for each in await locate_more(embedded, other_question, 4, max_guesses=4)] == [holder.address]
 
 
 @pytest.mark.parametrize(("dtype", "num_reported"), [("float32", 9), ("float32, HiCache layer_first", 2)])
