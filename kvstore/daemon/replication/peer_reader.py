@@ -28,6 +28,7 @@ from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.kvstore.directory import Directory, Replica
+from kvferry.kvstore.directory.anchors import find_last_anchor
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.stored import MissReason
@@ -271,7 +272,12 @@ class PeerReader:
 
         sources = await self._find_sources(locate, is_patient=patience is Patience.CLIENT)
         lengths = dict(sources[:_MAX_PEERS])
-        unsure = [peer for peer, length in lengths.items() if peer.address in sparse and length < len(keys)]
+        # A sparse holder's match ends before its next anchor. Ask only those that may have the longest match, so that a read
+        # does not wait for a stalled peer that merely shares the system prompt.
+        longest = max(lengths.values(), default=stored)
+        last_anchor = find_last_anchor(keys, min(longest + 1, len(keys)), stored)
+        min_length = 0 if last_anchor is None else min(last_anchor + 1, longest)
+        unsure = [peer for peer, length in lengths.items() if peer.address in sparse and min_length <= length < len(keys)]
         counted = await asyncio.gather(*(self._count_blocks(peer, keys, stored, lengths[peer], patience) for peer in unsure))
         lengths.update(zip(unsure, counted, strict=True))
         host = self._node.endpoint.host

@@ -2,15 +2,17 @@
 
 import asyncio
 import contextlib
+from dataclasses import replace
 
 import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.daemon.tiers.costs import CostModel
-from kvferry.kvstore.directory import placements
+from kvferry.kvstore.directory import InventoryReport, placements
 from kvferry.kvstore.directory.anchors import is_anchor
 from kvferry.proto.codec import rpc
 from kvferry.types import OwnerId
@@ -21,6 +23,7 @@ from tests.kvstore.directory.holders import draw_keys
 from tests.support.daemons import LocalDaemon, Worker, directory_server, eventually, worker_info
 
 PLAIN = [key for key in draw_keys("plain", 60) if not is_anchor(key)]
+ANCHOR = next(filter(is_anchor, draw_keys("anchor", 200)))
 
 
 @pytest.fixture
@@ -56,6 +59,26 @@ async def test_peer_read_goes_as_far_as_the_holders_match_although_the_directory
         await store(reader, "own", PLAIN[:num_local], seed=1)
     prompt = PLAIN[:20] + PLAIN[40:45]
     assert (await reader.acquire(OwnerId("r"), len(prompt), prompt)).cached_blocks == 20
+
+
+async def test_read_does_not_ask_a_peer_that_shares_only_the_system_prompt(fleet, monkeypatch):
+    directory, holder, reader = fleet
+    prompt = [*PLAIN[:5], ANCHOR, *PLAIN[5:10]]
+    await publish(directory, holder, prompt + PLAIN[10:15])
+    [holder_info, _] = await directory.nodes()
+    bystander = replace(holder_info, address=replace(holder_info.address, node="bystander"))
+    await directory.announce(bystander, 600)
+    await directory.report(InventoryReport(bystander.address, (prompt[0],), is_sparse=True))
+    asked = []
+    count_held = peer_reader.count_held
+
+    async def record(channel, peer, *arguments):
+        asked.append(peer.address.node)
+        return await count_held(channel, peer, *arguments)
+
+    monkeypatch.setattr(peer_reader, "count_held", record)
+    assert (await reader.acquire(OwnerId("r"), len(prompt), prompt)).cached_blocks == len(prompt)
+    assert asked == ["holder"]
 
 
 async def test_replication_knows_which_peers_have_a_whole_prefix(fleet):
