@@ -26,9 +26,9 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import Backlog, CostModel, ReadCounters
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.pool.key_links import KeyLinks
-from kvferry.node import NodeInfo, NodeStatus
+from kvferry.node import NodeInfo, NodeState, NodeStatus
 from kvferry.stored import Reuse
-from kvferry.types import BlockId, OwnerId, Pin, is_probe, request_of
+from kvferry.types import BlockId, OwnerId, Pin, Role, is_probe, request_of
 
 if TYPE_CHECKING:  # The object tier needs an optional package, so it is not imported at run time.
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
@@ -87,7 +87,13 @@ class CachePool(BasePool):
         # Routers send gRPC requests to the ``worker`` in a directory entry. An engine that allocates its own blocks, such as
         # vLLM, does not serve those, so it is listed in the entry's ``engine`` field instead.
         worker = attached if (attached := self.worker_or_none) and not attached.gives_blocks else None
+        if worker is None and self._has_blocks_to_migrate():
+            worker = self.last_worker  # A successor accepts blocks only from a node that names their model.
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
+
+    def _has_blocks_to_migrate(self) -> bool:
+        is_store = self.last_worker is not None and self.last_worker.role is Role.STORE
+        return is_store and self.lifecycle.state is NodeState.DRAINING and self.generation_or_none is not None
 
     def status(self) -> NodeStatus:
         store = self.store_or_none

@@ -86,8 +86,9 @@ class Migration:
         Prefixes that are cached in the meantime are sent too.
         """
         try:
-            # This property is read only because it raises if no worker is attached, which ends the migration.
-            _ = self._node.generation
+            # A store outlives its workers. Any other pool raises without one, which ends the migration.
+            if self._node.describe().worker is None:
+                _ = self._node.generation
             for tries_left in reversed(range(_TRIES)):
                 if await self._try_successors():
                     return
@@ -150,7 +151,7 @@ class Migration:
 
         try:
             while self.blocks < max_blocks:
-                ends = await rank_ends(self._node.generation.store.ask(lambda pool, _: pool), is_done)
+                ends = await rank_ends(self._node.last_generation.store.ask(lambda pool, _: pool), is_done)
                 self.moving = bool(ends or refused)
                 for end in ends:
                     if self.blocks >= max_blocks:
@@ -181,7 +182,7 @@ class Migration:
     async def _move_in_steps(self, end: BlockKey, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress) -> None:
         """Migrate the prefix whose last key is ``end``, or as much of it as brings :attr:`blocks` to ``max_blocks``."""
         await asyncio.sleep(0)  # Thousands of prefixes in a row may need no call.
-        store = self._node.generation.store
+        store = self._node.last_generation.store
         keys = store.ask(lambda pool, _: keys_up_to(pool, end))
         step = max(1, _STEP_BYTES // store.layout.block_bytes)
         num_done = len(list(takewhile(self._delivered.__contains__, keys)))
@@ -197,7 +198,7 @@ class Migration:
         self._prompts += 1
         request = name_copy("migration", self._node, self._prompts)
         owner = OwnerId(f"{request}/source")
-        life = self._node.generation
+        life = self._node.last_generation
         self.lease = owner
         missing = 0
         with lease_prefix(self._node, owner, keys) as stored:

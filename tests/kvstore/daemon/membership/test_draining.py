@@ -117,6 +117,23 @@ async def test_drain_migrates_the_other_prompts_if_the_peer_has_no_room_for_one(
         assert "promised to others" in done.why
 
 
+async def test_store_whose_worker_has_left_is_still_migrated(tmp_path: FilePath) -> None:
+    info = replace(worker_info(), role=Role.STORE)
+    async with daemons(tmp_path, "old", "new") as (_, (old, _)), Worker(tmp_path / "new", info):
+        async with Worker(old.socket_dir, info) as source:
+            await store(source, "left", KEYS[:4], seed=1)
+            await workers_listed(tmp_path, 2)
+        await eventually(has_no_worker(old), "the worker has detached")
+        assert (await drain(old, 20)).handed_over == 4
+
+
+def has_no_worker(daemon):
+    async def check():
+        return daemon.node.session_or_none is None
+
+    return check
+
+
 async def test_drain_that_times_out_has_moved_the_most_valuable_blocks_and_says_what_is_left(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
