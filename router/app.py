@@ -144,7 +144,8 @@ class Router:
             watching = tasks.create_task(self.watch_cluster())
             try:
                 await site.start()
-                log.info("serving on %s://%s:%s", "https" if self._tls else "http", *listener.getsockname()[:2])
+                host, port = listener.getsockname()[:2]
+                log.info("serving on %s://%s:%s", "https" if self._tls else "http", f"[{host}]" if ":" in host else host, port)
                 await self._stopping.wait()
             finally:
                 log.info("stopping: requests_in_flight=%d grace_seconds=%g", len(self._admission.running), self._stop_seconds)

@@ -595,7 +595,7 @@ def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
         huge = free_huge_pages()
         if config.store_bytes > max(memory.size, huge.free * huge.page_bytes):
             fields = logs.shown(store_bytes=config.store_bytes, available=memory.size, limit=memory.limit)
-            log.warning("the memory that is free now cannot hold the store of even one rank: %s", fields)
+            log.warning("the memory that is free now cannot hold the store of even one rank, which will stay smaller: %s", fields)
 
 
 def _without_tiers(config: DaemonConfig) -> DaemonConfig:

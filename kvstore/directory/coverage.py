@@ -32,6 +32,7 @@ class Coverage:
         self._retry_at = -math.inf
         self._sparse_until = -math.inf
         self._failure = ""
+        self._failure_at = -math.inf
         self._failing_since = math.inf
 
     def is_sparse(self, now: float) -> bool:
@@ -64,9 +65,11 @@ class Coverage:
         self._retry_at = now + self._retry_seconds
 
     def note_failure(self, why: str, now: float) -> None:
-        if now < self._failing_since:
-            self._failing_since = now
+        # The cause is announced, so it is renewed only now and then: its text can differ from one call to the next.
+        if now < self._failing_since or now - self._failure_at >= _FAILING_SECONDS:
             self._failure = why
+            self._failure_at = now
+        self._failing_since = min(self._failing_since, now)
 
     def explain(self, now: float) -> str:
         """Return why the directory lacks some of the pool's blocks, or an empty string."""

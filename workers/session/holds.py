@@ -6,6 +6,8 @@ import asyncio
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvferry.common.backports import Self
@@ -28,6 +30,16 @@ _RETRY_SECONDS = 0.02
 _CALL_SECONDS = 6.0
 # The timeout for fetching blocks from a given peer. It exceeds the sidecar's own, so that the sidecar's expires first.
 _PULL_SECONDS = 20.0
+
+
+@dataclass(slots=True)
+class Refusal:
+    """Why the sidecar last refused to admit a call, which explains that call's timeout."""
+
+    why: str = ""
+
+
+LAST_REFUSAL: ContextVar[Refusal | None] = ContextVar("last_refusal", default=None)
 
 
 class Hold:
@@ -177,7 +189,9 @@ class Hold:
         while True:
             try:
                 return await self._ask(method, request, seconds)
-            except (OutOfBlocksError, OverloadedError):
+            except (OutOfBlocksError, OverloadedError) as error:
+                if (refusal := LAST_REFUSAL.get()) is not None:
+                    refusal.why = f"{error.what}: {error.why}" if error.why else error.what
                 await asyncio.sleep(_RETRY_SECONDS)
 
     async def _release_after(self, call: asyncio.Task[Any]) -> None:

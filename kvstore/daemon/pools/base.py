@@ -16,6 +16,7 @@ from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
 from kvferry.control import Attached, Receive
 from kvferry.errors import (
+    ConfigError,
     KvferryError,
     MemoryUnavailableError,
     OverloadedError,
@@ -51,6 +52,7 @@ log = logging.getLogger(__name__)
 
 # How long a closing pool waits for its aborted transfers to end, and for each thread that sends a worker's KV to exit. Those
 # threads never block on a send, so they exit quickly.
+_MAX_BLOCKS = (1 << 31) - 2  # The native core numbers blocks with 32-bit integers.
 _JOIN_SECONDS = 1.0
 # The longest interval between checks for expired transfers and cached blocks. Periodic checks are needed because releasing a
 # block can start its TTL without waking the task that checks.
@@ -147,6 +149,13 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
             hint="Give the sidecar a larger --pool-bytes, or the engine a smaller KV cache.",
         )
     flag = "--store-bytes" if worker.role is Role.STORE else "--pool-bytes"
+    if layout.blocks > _MAX_BLOCKS:
+        raise ConfigError(
+            f"the block pool would have {layout.blocks:,} blocks",
+            where=Where(stage=Stage.ATTACH, peer=str(address)),
+            why=f"the limit is {_MAX_BLOCKS:,}, and a block has only {layout.block_bytes} bytes",
+            hint=f"Give the sidecar a smaller {flag}.",
+        )
     if layout.blocks == 0:
         raise MemoryUnavailableError(
             "the block pool cannot hold a single block",

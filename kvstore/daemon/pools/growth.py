@@ -85,7 +85,7 @@ class Growth:
     def explain(self) -> str:
         """Return a warning if the store has stopped short of its size, unless it has a fair part of memory that stores share."""
         num_registered = self._stripes.count_bytes(self._registered)
-        if self._obstacle is None or (self._obstacle.is_share and num_registered >= self._size // 8):
+        if self._obstacle is None or (self._obstacle.is_share and num_registered >= self._size // 4):
             return ""
         return self._describe_stop(self._obstacle)
 

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, InvalidRequestError, KvferryError
 from kvferry.kvstore.progress import extend_wait
+from kvferry.workers.session.holds import LAST_REFUSAL, Refusal
 from kvferry.workers.session.tasks import Tasks, await_or_stop
 
 __all__ = ["Job", "Jobs", "check_timeout"]
@@ -82,8 +83,11 @@ class Job(Generic[T]):
                 self.outcome.set_exception(error)
 
     def _start(self, work: Callable[[], Awaitable[T]], seconds: float) -> None:
+        refusal = Refusal()
+
         async def run() -> T:
             self._jobs.require_open()
+            LAST_REFUSAL.set(refusal)
             return await work()
 
         def expire() -> None:
@@ -91,7 +95,7 @@ class Job(Generic[T]):
             if socket_dir is not None and (remaining := extend_wait(socket_dir, seconds)):
                 self._timer = self._jobs.loop.call_later(remaining, expire)
             else:
-                self._cancel(DeadlineExceededError(f"{self._what} timed out after {seconds:g} s"))
+                self._cancel(DeadlineExceededError(f"{self._what} timed out after {seconds:g} s", why=refusal.why))
 
         self._timer = self._jobs.loop.call_later(seconds, expire)
         self._task = self._jobs.spawn(run())

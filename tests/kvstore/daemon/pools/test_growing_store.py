@@ -6,27 +6,26 @@ import errno
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from kvferry import Client
 from kvferry.control import ListPrompts, PinPrompt
-from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
+from kvferry.errors import ConfigError, DeadlineExceededError, MemoryUnavailableError, PeerUnavailableError
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.auto_sizes import size_store
 from kvferry.kvstore.daemon.pools import memory
-from kvferry.kvstore.daemon.pools.backing import ArenaBacking
-from kvferry.kvstore.growth import Limit
 from kvferry.kvstore.numa import NodeParts, NumaNode
 from kvferry.proto.codec import api
 from kvferry.router.admin.health import list_node_warnings
 from kvferry.transfer.regions import Regions
 from kvferry.types import Pin
-from tests.kvstore.test_auto_sizes import make_host
+from tests.kvstore.daemon.pools import growing
+from tests.kvstore.modelled_hosts import make_host
 from tests.support.daemons import Daemon, directory_server, eventually
 from tests.workers import conftest
 from tests.workers.conftest import SPEC, random_kv, wait_until
@@ -34,44 +33,7 @@ from tests.workers.conftest import SPEC, random_kv, wait_until
 MIB = 1 << 20
 BLOCK_BYTES = SPEC.layout.block_bytes
 connect = conftest.connect
-
-
-def measure_arenas():
-    """Return the bytes that the kernel has allocated to each arena of this process, by inode."""
-    sizes = {}
-    for path in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):
-            status = path.stat()
-            if "kvferry-arena" in str(path.readlink()):
-                sizes[status.st_ino] = status.st_blocks * 512
-    return sizes
-
-
-@pytest.fixture
-def host(monkeypatch):
-    """A host with ``total`` bytes for new arenas. Stores start with 1 MiB, and grow further only while ``may_grow`` is set."""
-    earlier = measure_arenas()
-    host = SimpleNamespace(total=1 << 40, may_grow=threading.Event())
-    host.measure = lambda: sum(nbytes for inode, nbytes in measure_arenas().items() if inode not in earlier)
-    host.may_grow.set()
-    reserve = ArenaBacking.reserve
-
-    def read_limits(*_):
-        num_used = host.measure()
-        return [Limit("the host's memory", host.total, host.total - num_used, num_used)]
-
-    def reserve_when_allowed(backing, ranges):
-        while ranges[0].start and not (backing._is_closed or host.may_grow.wait(0.005)):
-            pass
-        reserve(backing, ranges)
-
-    monkeypatch.setattr(ArenaBacking, "reserve", reserve_when_allowed)
-    monkeypatch.setattr("kvferry.kvstore.daemon.pools.backing.read_limits", read_limits)
-    monkeypatch.setattr("kvferry.kvstore.growth._FIRST_STEP_BYTES", MIB)
-    monkeypatch.setattr("kvferry.kvstore.growth._MIN_STEP_BYTES", MIB // 8)
-    monkeypatch.setattr("kvferry.kvstore.daemon.pools.growth._MIN_RETRY_SECONDS", 0.02)
-    monkeypatch.setattr("kvferry.kvstore.daemon.pools.growth._MAX_RETRY_SECONDS", 0.02)
-    return host
+host = growing.host
 
 
 def put(client, seed, nbytes):
@@ -339,3 +301,20 @@ def test_large_store_is_unmapped_in_pieces_on_another_thread(monkeypatch):
     arena.close()
     wait_until(lambda: addresses <= {address for _, address in pieces})
     assert threading.get_ident() not in {thread for thread, _ in pieces}
+
+
+def test_put_that_exceeds_a_stopped_store_names_the_cause_of_its_timeout(host, start_sidecar):
+    host.total = 4 * MIB
+    sidecar = start_sidecar(store_bytes="64MiB")
+    with Client(SPEC, sidecar.path) as client:
+        put(client, 0, MIB)
+        wait_until(lambda: list_warnings(sidecar))
+        num_tokens = 8 * MIB // BLOCK_BYTES * SPEC.block_tokens
+        with pytest.raises(DeadlineExceededError, match="have memory"):
+            client.put([1] * num_tokens, random_kv(num_tokens, seed=1), timeout=2)
+
+
+def test_store_with_too_many_blocks_names_its_size(host, start_sidecar):
+    spec = replace(SPEC, layers=1, heads=1, head_dim=1, block_tokens=1)
+    with Client(spec, start_sidecar(store_bytes="1TiB").path) as client, pytest.raises(ConfigError, match="--store-bytes"):
+        client.lookup([0])

@@ -15,14 +15,14 @@ from kvferry.workers.vllm.store.events import EvictedBlock, StoredBlock
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.device import EmulatedDevice
 from tests.kvstore.daemon.cluster import cluster_in
-from tests.kvstore.daemon.pools import test_growing_store
+from tests.kvstore.daemon.pools import growing
 from tests.support.daemons import worker_info
 from tests.workers.vllm.store.store_rig import LATENT, SIZE, STORE_BYTES, Engine, wait_for_counts
 
 MIB = 1 << 20
 NUM_RANKS = 8
 MAX_RETRACTED = 4
-host = test_growing_store.host
+host = growing.host
 
 
 async def test_ranks_that_can_pin_an_eighth_of_their_shared_pool_copy_nothing_through_pageable_memory(tmp_path, monkeypatch):
