@@ -9,7 +9,7 @@ import pytest
 from kvferry.kvstore.growth import Stripes, count_room, list_ranges
 from kvferry.kvstore.machine_memory import read_limits
 from kvferry.layout import CROSS_LAYER, FUSED, NHD, Axis, DType, Layout
-from tests.kvstore.test_auto_sizes import make_host
+from tests.kvstore.modelled_hosts import make_host
 
 PAGE = 4096
 MIB = 1 << 20

@@ -14,7 +14,7 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Op, Scope
 from kvferry.transfer.verbs import connection, pieces
 from kvferry.transfer.verbs.libibverbs import objects
-from tests.rdma.test_registration import count_pinned_bytes
+from tests.rdma.pinned import count_pinned_bytes
 from tests.transfer.devices import PORTS
 from tests.transfer.transports.far_end import wait_until
 from tests.transfer.transports.transport_rig import RealEnds, offsets, statuses

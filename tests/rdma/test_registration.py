@@ -5,10 +5,8 @@ import ctypes
 import errno
 import gc
 import mmap
-import re
 import sys
 import threading
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,6 +15,7 @@ from kvferry.errors import KvferryError
 from kvferry.transfer.verbs import registration
 from kvferry.transfer.verbs.connection import Adapter
 from tests.rdma.hosts import resources
+from tests.rdma.pinned import count_pinned_bytes
 
 NBYTES = 256 << 20
 MAX_ATTEMPTS = 10
@@ -31,10 +30,6 @@ def adapter(port):
 @pytest.fixture(scope="module")
 def memory():
     return np.frombuffer(mmap.mmap(-1, NBYTES), np.uint8)
-
-
-def count_pinned_bytes():
-    return int(re.search(r"VmPin:\s*(\d+) kB", Path("/proc/self/status").read_text())[1]) << 10
 
 
 def lets_others_run(call):

@@ -9,7 +9,7 @@ from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Eviction, Pin, PoolCounts
-from tests.kvstore.pool.test_large_pools import make_keys, serve
+from tests.kvstore.pool.prompts import make_keys, serve
 
 
 @pytest.fixture(autouse=True, params=["native", "python"])

@@ -2,10 +2,8 @@
 
 import gc
 import resource
-import struct
 import sys
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -14,21 +12,9 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.transfer import native
 from kvferry.types import Eviction
 from tests.kvstore.pool.line_counts import count_lines
+from tests.kvstore.pool.prompts import make_keys, serve
 
 pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
-
-
-def make_keys(seed, num_keys):
-    return struct.unpack("16s" * num_keys, Random(seed).randbytes(16 * num_keys))
-
-
-def serve(pool, keys, now):
-    pool.count_lookup(keys)
-    acquired = pool.acquire("o", keys, len(keys), None, now, "tenant")
-    pool.seal("o", acquired.blocks[acquired.cached_blocks :], keys[acquired.cached_blocks :])
-    pool.holdings(now)
-    pool.release("o")
-    return acquired.cached_blocks
 
 
 def read_heap_bytes():

@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from tests.sim.store.test_store_simulation import simulate
+from tests.sim.store.command import simulate
 
 
 @pytest.mark.slow

@@ -1,11 +1,8 @@
 """The store keeps its promises under faults, and the simulation finds the bugs that are planted in it."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
+from tests.sim.store.command import simulate
 from tests.sim.store.planted import PLANTED
 
 # These found bugs. A change to what the generator draws gives them other runs.
@@ -28,12 +25,6 @@ REGRESSION_SEEDS = {
     1593: "a versioned bucket that was too full for the ledger counts as unversioned",
     841283: "a pinned prefix that was restored from disk is uploaded without its tenant",
 }
-
-
-def simulate(*arguments):
-    """Run the simulation in its own process, because it replaces functions of ``os`` and fixes the hash seed."""
-    command = [sys.executable, "-m", "tests.sim.store", *arguments]
-    return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
 
 
 @pytest.mark.slow

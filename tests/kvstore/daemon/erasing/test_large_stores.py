@@ -19,11 +19,13 @@ from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api
+from kvferry.transfer import native
 from tests.kvstore.daemon.conftest import WORKER
-from tests.kvstore.pool.test_large_pools import make_keys, pytestmark  # noqa: F401
+from tests.kvstore.pool.prompts import make_keys
 from tests.workers.conftest import wait_until
 
 TINY = replace(WORKER, layout=Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4))
+pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
 NUM_BLOCKS = 1 << 14
 SYSTEM_PROMPT = make_keys("system", 1)
 
@@ -89,6 +91,7 @@ def test_erase_zeroes_once_what_an_earlier_model_may_have_written(erase, open_st
     is_same_layout = head_dim == TINY.layout.head_dim
     arena[: 8 if is_same_layout else NUM_BLOCKS * TINY.layout.block_bytes] = 1
     worker.close()
+    wait_until(lambda: node.session_or_none is None)
     later = replace(TINY, fingerprint=Fingerprint("m", "later", "float32"), layout=replace(TINY.layout, head_dim=head_dim))
     attach(worker.sidecar, worker=later)
     zeroed = record(SlotBuffer, "empty", lambda *arguments: len(arguments[-1]))

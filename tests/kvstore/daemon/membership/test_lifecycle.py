@@ -90,6 +90,7 @@ async def test_worker_is_refused_if_the_node_stops_while_it_attaches() -> None:
     def new_generation(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
         """One that takes its time to end."""
         parts: Any = SimpleNamespace(worker_left=lambda error: None, close=ending.wait, fingerprint=fingerprint, layout=layout)
+        parts.ask = lambda question: 0
         return PoolGeneration(parts, parts, parts, parts)
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
