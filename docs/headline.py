@@ -63,7 +63,11 @@ def _describe_transfers(root: Path) -> str:
     def compare_handoff(label: str, path: str, mib: str) -> tuple[str, str, str]:
         ours = handoff.read("kvferry, staged", path, mib)
         theirs = min(handoff.read("nixl-tuned", path, mib), handoff.read("nixl-paced", path, mib), key=float)
-        return f"A staged [hand-off]({_BENCHMARKS}#hand-off) of {mib} MiB over {label}", f"{ours} ms", f"{theirs} ms, tuned NIXL"
+        return (
+            f"A staged [hand-off]({_BENCHMARKS}#hand-off) of {mib} MiB over {label}",
+            f"{ours} ms",
+            f"{theirs} ms, NIXL at its best",
+        )
 
     return _format_table(
         f"[Transfer]({_TRANSFER}#transfer)",
@@ -91,7 +95,7 @@ def _describe_store(root: Path) -> str:
     return _format_table(
         f"[Store]({_STORE}#python-client)",
         ("Values of 1 MiB: put / get", read_rates("kvferry"), f"{read_rates('`mooncake-local`')}, in-process Mooncake"),
-        ("The same from a peer: get", f"{peer_rate} GB/s", f"{mooncake_rate} GB/s, Mooncake"),
+        ("Through Mooncake's API: get from a peer", f"{peer_rate} GB/s", f"{mooncake_rate} GB/s, Mooncake"),
         (
             f"Mean time to first token of [agents]({_BENCHMARKS}#agent-sessions) on vLLM, {plain_ttft} ms without a store",
             f"{ttft} ms",

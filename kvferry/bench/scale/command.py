@@ -99,6 +99,8 @@ def _show(
         return
     sizes = [name(size) for size in by_size]
     times = Table(title, *sizes, box=box.SIMPLE, caption="Seconds (CPU seconds of the sidecars and the router)")
+    if projected:
+        times.caption = f"{times.caption}. A projection shows no growth if the sizes are too close to measure it."
     stalls = Table(title, *sizes, box=box.SIMPLE, caption="Longest stall of a sidecar / of the router, in ms")
     if projected:
         times.add_column(f"{real_size}, projected")
