@@ -112,6 +112,7 @@ def test_secured_client_never_falls_back_to_plaintext(target, path, monkeypatch)
 )
 def test_tls_session_with_a_node_other_than_the_intended_one_is_refused_and_serves_no_data(target, expected, reason):
     with Writer(target, Path.TCP) as writer:
+        writer.identity = replace(writer.identity, address=address("source", 3))  # Each process has its own incarnation.
         with pytest.raises(PeerUnavailableError, match=reason):
             greet(writer, expected)
         writer.say()

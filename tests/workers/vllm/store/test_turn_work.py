@@ -67,7 +67,8 @@ async def test_lookup_for_the_next_chat_turn_does_not_reprocess_the_blocks_of_ea
     work.watch(monkeypatch, NativeTable, "share", lambda _, blocks, num_held, __: len(blocks) - num_held)
     assert await engine.compute(range(NUM_BLOCKS * SIZE), TABLES, block_hashes=HASHES) == NUM_OLD * SIZE
     assert work.pop("share") == NUM_OLD
-    assert work == dict.fromkeys(("locate", "describe_block", "list_chain"), NUM_NEW)
+    assert work.pop("locate") == NUM_NEW + 1  # A lookup starts at the last anchor that the sidecar has.
+    assert work == dict.fromkeys(("describe_block", "list_chain"), NUM_NEW)
 
 
 async def test_store_lookup_of_a_long_prompt_is_sent_before_add_request_returns(conversation, monkeypatch):
