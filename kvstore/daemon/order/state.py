@@ -79,6 +79,8 @@ class Order:
         deletes: The log of the latest deletes, including that of the old version when a value is replaced. It is separate so that
             frequent puts cannot overwrite them.
         late: The log of peers' puts and deletes that are older than what the two main logs still cover. It is not saved.
+        recovered: A second copy of the fleet's current puts that are in ``late`` because of ``lost_until``. They can fill that
+            log, where older changes would displace them before a disk has applied them. It is neither saved nor sent.
         log_id: The ID by which peers recognize these logs across restarts. It is the time of the first insertion, or 0 before
             that.
         watermarks: How far each sidecar's changes have been passed on to this one.
@@ -105,6 +107,7 @@ class Order:
         self.logs = (self.puts, self.deletes)
         self.version = 0
         self.late = ChangeLog(_LOG_CAPACITY)
+        self.recovered = ChangeLog(_LOG_CAPACITY)
         self.log_id = 0
         self.followed = FollowedLogs()
         self.watermarks = Watermarks()
@@ -146,12 +149,13 @@ class Order:
 
     def find_change(self, head: BlockKey) -> int:
         """Return the timestamp of a value's latest known put or delete, or 0."""
-        return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
+        latest = max(self.puts.find(head), self.deletes.find(head))
+        return max(latest, self.late.find(head), self.recovered.find(head)) if self.late.end > 1 else latest
 
     def find_changes(self, heads: Sequence[BlockKey]) -> list[int]:
         """Return the result of :meth:`find_change` for each head."""
         latest = self.puts.find_each(heads)
-        for changes in (self.deletes, self.late):
+        for changes in (self.deletes, self.late, self.recovered):
             if changes.end > 1 and any(stamps := changes.find_each(heads)):
                 latest = list(map(max, latest, stamps))
         return latest
@@ -257,7 +261,7 @@ class Order:
         (``self.late``), so that they do not displace newer ones.
         """
         is_late = rows[:, STAMP] <= self._get_late_limit(log)
-        self.merge(self.late, rows[is_late])
+        self._merge_late(rows[is_late])
         self.merge(log, rows[~is_late])
         latest = int(rows[:, STAMP].max(initial=0))
         self.followed.advance(log_id, (latest, 0) if log is self.puts else (0, latest))
@@ -270,7 +274,7 @@ class Order:
         for log in (*self.logs, self.late):
             rows = log.select_news(rows)
         is_refused = rows[:, STAMP] <= self.late.horizon
-        self.merge(self.late, rows[~is_refused])
+        self._merge_late(rows[~is_refused])
         return int(rows[is_refused, STAMP].max(initial=0))
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
@@ -349,6 +353,12 @@ class Order:
         is_complete = self.storage is None or self.storage.is_complete
         has_stamped_values = self.puts.end > 1 or self.lost_until or not is_complete
         log.missed = max(log.missed, stamp if has_stamped_values else min(stamp, UNKNOWN_STAMP + 1))
+
+    def _merge_late(self, rows: Rows) -> None:
+        self.merge(self.late, rows)
+        stamps = rows[:, STAMP]
+        is_current = stamps > max(self.puts.horizon, self.puts.fleet_horizon)
+        self.merge(self.recovered, rows[is_current & (stamps <= self.lost_until)])
 
     def _get_late_limit(self, log: ChangeLog) -> int:
         return max(log.horizon, log.fleet_horizon, self.lost_until if log is self.puts else 0)

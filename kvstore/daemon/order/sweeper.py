@@ -44,7 +44,7 @@ class Sweeper:
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._order = node.order
-        self._logs = (*node.order.logs, node.order.late)
+        self._logs = (*node.order.logs, node.order.late, node.order.recovered)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
         # The scopes, such as a tenant or a model, for which a second erase arrived while the first was still removing blocks.
