@@ -7,9 +7,11 @@ unchanged. Bytes without memory have a pattern, which shows whether anything has
 from __future__ import annotations
 
 import mmap
+from functools import partial
 from random import Random
 
 from kvferry.kvstore import growth
+from kvferry.kvstore.daemon.order import gate
 from kvferry.kvstore.daemon.pools.growth import Growth
 from kvferry.kvstore.pool.journal import Removal, Removed
 from tests.sim.store.plan import BLOCK_BYTES
@@ -29,7 +31,16 @@ class Growing:
 
     def list_patches(self):
         first_step_bytes = self._random.choice((1, 4, 16)) * BLOCK_BYTES
-        return [(growth, "_FIRST_STEP_BYTES", first_step_bytes), (growth, "_MIN_STEP_BYTES", first_step_bytes)]
+        steps = [(growth, "_FIRST_STEP_BYTES", first_step_bytes), (growth, "_MIN_STEP_BYTES", first_step_bytes)]
+        return [*steps, (gate, "_evict", partial(self._evict_doubtful, gate._evict))]
+
+    def _evict_doubtful(self, evict, store, key, why):
+        """The gate gives lack of room as the reason for dropping a doubtful value, so that the disk keeps its own version."""
+        position = store.position
+        evict(store, key, why)
+        for backing in self._backings.values():
+            if backing.store is store:
+                backing.dropped.update(event.key for event in store.changes(position).events)
 
     def choose_size(self, nbytes):
         """Return the size of a new store's arena, or None if it has all its memory from the start."""
@@ -54,6 +65,7 @@ class Growing:
 class _Backing:
     def __init__(self, loop, memory, max_bytes, draw_seconds):
         self.store = None
+        self.dropped = set()
         self._loop = loop
         self._pages = memory.reshape(-1, mmap.PAGESIZE)
         self._pages[:] = _UNBACKED
@@ -76,7 +88,8 @@ class _Backing:
         self._loop.pause(self._draw_seconds())
         self.check()
         events = self.store.changes(0).events if self.store else ()
-        if any(isinstance(event, Removed) and event.why is Removal.NEEDED for event in events):
+        evicted = {event.key for event in events if isinstance(event, Removed) and event.why is Removal.NEEDED}
+        if evicted - self.dropped:
             self._loop.errors.append("needless eviction: a store has evicted blocks although it was still growing")
         numbers = _list_pages(ranges)
         self._pages[numbers] = 0
