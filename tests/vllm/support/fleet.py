@@ -13,8 +13,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
-from kvferry.control import Empty
-from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport
+from kvferry.control import Empty, ListPrompts
+from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec import api, rpc
 from tests.fakes.vllm import router_process
 from tests.support.daemons import Daemon, directory_server, eventually
@@ -87,9 +87,12 @@ class Server:
     log: Path | None = None
     sidecar: Daemon | None = None
 
-    async def store_status(self):
+    async def call_store(self, method, request):
         async with rpc.connect(rpc.with_route(self.sidecar.info.control, "store0")) as channel:
-            return await rpc.call(channel, api.GET_STATUS, Empty(), 30, "store")
+            return await rpc.call(channel, method, request, 30, "store")
+
+    async def store_status(self):
+        return await self.call_store(api.GET_STATUS, Empty())
 
     async def post(self, path, headers=None, **body):
         response = await self.http.post(path, json=body, headers=headers)
@@ -171,12 +174,14 @@ class Fleet:
     directory: EmbeddedDirectory
 
     async def wait_until_listed(self, server, num_blocks):
-        """Wait until a server's store has at least ``num_blocks``, and the directory knows all of its blocks."""
+        """Wait until a server's store has at least ``num_blocks``, and the directory has the end of each of its prefixes."""
 
         async def is_listed():
             status = await server.store_status()
-            digest = await self.directory.report(InventoryReport(status.info.address))
-            return digest.blocks == status.pool.cached >= num_blocks
+            stored = await server.call_store(api.LIST_PROMPTS, ListPrompts("", 1000))
+            ends = {prompt.key for prompt in stored.prompts}
+            listed = {holder.address: set(holder.keys) for holder in await self.directory.locate_each(list(ends))}
+            return status.pool.cached >= num_blocks and listed.get(status.info.address) == ends
 
         await eventually(is_listed, "the directory lists the stored blocks", 60)
 
