@@ -69,9 +69,9 @@ def test_sim_live_command_serves_every_request_of_a_small_workload(capsys):
 
 
 @pytest.mark.slow
-def test_sim_live_command_hands_off_within_one_pool(capsys):
-    flags = "--model=llama-3-8b --requests=10 --output-tokens=4 --prefill=2 --decode=1 --pool --rate=5 --json"
+def test_sim_live_command_hands_off_within_one_pool_as_often_as_the_simulator(capsys):
+    flags = "--model=llama-3-8b --requests=10 --output-tokens=64 --prefill=2 --decode=1 --pool --rate=20 --json"
     assert main(["sim", "live", *flags.split()]) == 0
     [row] = json.loads(capsys.readouterr().out)["rows"]
     assert row["live"]["unserved"] == 0
-    assert row["live"]["local"] < 0.5
+    assert row["live"]["local"] == pytest.approx(row["simulated"]["local"], abs=0.25)
