@@ -194,6 +194,9 @@ class Exchange:
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
         if is_new or peer.error or self._lacks_floors(peer) or self._may_have_missed(peer):
             await self.send_to([peer], wants_news=Share.FLOORS if is_new else None)
+        # An erase may have begun meanwhile. The read would start after it here, but could reach the peer before it.
+        while peer.error is None and self._lacks_floors(peer):
+            await self.send_to([peer])
         return peer.error is None
 
     async def serve(self, update: OrderUpdate, call: rpc.Call | None) -> OrderReceipt:

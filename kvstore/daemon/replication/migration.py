@@ -243,8 +243,10 @@ class MigrationReceiver:
             KvferryError: The blocks could not be allocated, or the transfer failed.
         """
         gate = self._node.gate
-        is_current = await gate.require_source(await self._require_draining(request.source), request.namespace)
+        source = await self._require_draining(request.source)
+        await gate.require_source(source, request.namespace)
         keys = await gate.select_offered(request.keys, request.stamp, request.namespace)
+        is_current = await gate.require_source(source, request.namespace)  # An erase may have begun meanwhile.
         with receiving(
             self._node, request.request, keys, request.timeout_seconds, request.namespace, is_source_current=is_current
         ) as ticket:

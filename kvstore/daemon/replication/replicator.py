@@ -182,9 +182,10 @@ class Fetcher:
         source = next((info for info in await self._directory.nodes() if info.address == request.source), None)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")
-        is_current = await node.gate.require_source(source, request.namespace)
+        await node.gate.require_source(source, request.namespace)
         if len(await node.gate.select_offered(keys, request.stamp, request.namespace)) < len(keys):
             return 0
+        is_current = await node.gate.require_source(source, request.namespace)  # An erase may have begun meanwhile.
         if request.spare_only:
             self._make_room(request)
         name = name_copy("fetch", node, next(self._numbers))
