@@ -32,7 +32,7 @@ from kvferry.kvstore.pool.prompts import keys_up_to
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.transport import TrafficClass
-from kvferry.types import NodeAddress, OwnerId
+from kvferry.types import NodeAddress, OwnerId, PoolCounts
 
 __all__ = ["Migration", "MigrationReceiver"]
 
@@ -116,41 +116,46 @@ class Migration:
         if not candidates:
             self.why = "no other node has a cache that can take this node's blocks"
             return True
-        for info, room in candidates:
+        for info, pool in candidates:
             self.successor = info.address
             self.why = ""
-            if await self._move_to(info, room):
+            if await self._move_to(info, pool):
                 return True
         return False
 
-    async def _candidates(self) -> list[tuple[NodeInfo, int]]:
-        """Return the nodes that could take over the cache, each with its budget of blocks, largest budget first.
-
-        The budget is half of the candidate's free blocks, so that the migration does not flush its own cache.
-        """
+    async def _candidates(self) -> list[tuple[NodeInfo, PoolCounts]]:
+        """Return the nodes that could take over the cache with the counts of their blocks, most free blocks first."""
         ours = self._node.describe()
         # Announce this node first, because a successor accepts blocks only from a node that the directory lists as draining.
         await self._directory.announce(ours, TTL_SECONDS)
         found = successors(ours, await self._directory.nodes())
         sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
-        rooms = [pool.free // 2 for pool in await asyncio.gather(*map(fetch_pool_counts, sample))]
-        return sorted(zip(sample, rooms, strict=True), key=lambda pair: pair[1], reverse=True)
+        pools = await asyncio.gather(*map(fetch_pool_counts, sample))
+        return sorted(zip(sample, pools, strict=True), key=lambda pair: pair[1].free, reverse=True)
 
-    async def _move_to(self, info: NodeInfo, room: int) -> bool:
-        """Copy this draining node's cached prefixes to the node ``info``, which has space for ``room`` blocks.
+    async def _move_to(self, info: NodeInfo, pool: PoolCounts) -> bool:
+        """Copy this draining node's cached prefixes to the node ``info``, whose blocks are counted in ``pool``.
 
+        They take at most half of its free blocks and of those that it still gains, so that they do not flush its own cache.
         Prefixes that do not fit there are skipped. Return False if another node should be tried.
         """
         channel = rpc.connect(info.control)
         refused = self._refused.setdefault(info.address, {})
-        max_blocks = self.blocks + room
+        max_blocks = self.blocks + pool.free // 2
+        size = pool.total
         max_refused = len(refused) + _MAX_REFUSED
 
         def is_done(end: BlockKey) -> bool:
             return end in self._finished or end in self._delivered or end in refused
 
         try:
-            while self.blocks < max_blocks:
+            while True:
+                if self.blocks >= max_blocks:
+                    if not (num_gained := await _wait_for_growth(info, size)):
+                        break
+                    size += num_gained
+                    max_blocks += num_gained // 2
+                    continue
                 ends = await rank_ends(self._node.last_generation.store.ask(lambda pool, _: pool), is_done)
                 self.moving = bool(ends or refused)
                 for end in ends:
@@ -186,7 +191,9 @@ class Migration:
         keys = store.ask(lambda pool, _: keys_up_to(pool, end))
         step = max(1, _STEP_BYTES // store.layout.block_bytes)
         num_done = len(list(takewhile(self._delivered.__contains__, keys)))
-        while num_done < len(keys) and self.blocks < max_blocks:
+        while num_done < len(keys):
+            if self.blocks >= max_blocks:
+                return
             num_done = min(num_done + step, len(keys))
             await self._move(keys[:num_done], channel, target)
             if keys[num_done - 1] not in self._delivered:
@@ -222,6 +229,15 @@ class Migration:
         self.blocks += blocks
         if blocks:
             self._last_successor = target
+
+
+async def _wait_for_growth(info: NodeInfo, size: int) -> int:
+    """Return how many blocks a store of ``size`` blocks gains in a short while. One that has just started has few."""
+    if info.worker is None or size >= info.worker.layout.blocks:
+        return 0
+    await asyncio.sleep(_POLL_SECONDS)
+    pool = await fetch_pool_counts(info)
+    return max(0, pool.total - size)
 
 
 class MigrationReceiver:

@@ -10,6 +10,7 @@ REGRESSION_SEEDS = {
     3282: "a drain replaces a newer value that the successor has only on disk",
     200003: "after a crash, older changes push the fleet's current puts out of the late log before the disk has opened",
     202622: "an erase begins while a reader updates its source, which then lends erased blocks",
+    203311: "a drain gives up on a successor whose store is still growing",
     26: "a holder that was stopped during remove_all brings the value back",
     111: "a get that waits behind other restores brings a deleted value back from the bucket",
     10721: "remove_all fails on a drive, and memory still serves the value",
