@@ -18,6 +18,8 @@ _WRITE_SECONDS = 1.2  # after which an idle disk has written everything
 _JOINT_SECONDS = 10.5  # after which a sidecar discards blocks that only some ranks wrote
 _HANG_SECONDS = 37.0  # after which a sidecar has reopened its disk without a drive that hangs
 _MAX_OVERTAKING_READS = 30
+# Reads may get the old value while a put waits for the drive, which takes at most this many of its operations.
+_MAX_IOS_PER_PUT = 10
 _LASTING_FAULTS = ("fail", "read_only", "stall", "hang", "slow_open", "fill_up")
 
 
@@ -201,13 +203,15 @@ class World(Run):
         (value, writer) = self.random.choice(values)
         is_done = False
         num_hits = 0
+        now = asyncio.get_running_loop().time
+        deadline = now() + _MAX_IOS_PER_PUT * self.plan.io_seconds
 
         async def read(tenant, _):
             nonlocal num_hits
             while not is_done and not self.violations:
                 is_hit = bool(await self._calls.get(tenant, value))
                 num_hits += is_hit
-                if num_hits == _MAX_OVERTAKING_READS:
+                if num_hits >= _MAX_OVERTAKING_READS and not is_done and now() > deadline:
                     self.violate(f"starved put: {num_hits} reads have overtaken the replacement of {value}")
                 if not is_hit:
                     await asyncio.sleep(2 * self.plan.io_seconds)
