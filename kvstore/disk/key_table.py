@@ -263,7 +263,7 @@ class Children:
 
     def select_branches(self, slots: Slots) -> Slots:
         """Return those of the disk ``slots`` whose blocks have siblings. Every block in ``slots`` must have a parent."""
-        return slots[self._links[1][slots] != -1]
+        return slots[np.flatnonzero(self._links[1][slots] != -1)]
 
     def select_forks(self, slots: Slots) -> Slots:
         """Return one of the disk ``slots`` for each point at which stored prefixes branch.
