@@ -43,7 +43,8 @@ async def end_group(group: int) -> None:
     deadline = time.monotonic() + _TRACKER_SECONDS
     while (members := _list_group(group)) and time.monotonic() < deadline:
         for pid, command in members.items():
-            if b"multiprocessing.resource_tracker" not in command:
+            # The command line is empty during exec, so such a process may still turn out to be the tracker.
+            if command and b"multiprocessing.resource_tracker" not in command:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         await asyncio.sleep(_POLL_SECONDS)

@@ -5,11 +5,14 @@ import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from kvferry.launch import leftovers
 from kvferry.launch.cluster import Cluster, ProcessSpec
 from tests.support.daemons import eventually
 from tests.support.process_table import read_command
@@ -96,6 +99,21 @@ async def test_restart_removes_the_files_of_a_killed_engine(cluster):
     await wait_for_start(cluster, 1)
     assert not list_existing(temporary, memory)
     assert not read_command(child)
+
+
+def test_resource_tracker_that_is_still_in_exec_is_left_to_exit_by_itself(monkeypatch):
+    command = [sys.executable, "-c", "input()", "multiprocessing.resource_tracker"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as tracker:
+
+        def list_members():
+            yield {tracker.pid: b""}
+            tracker.communicate(b"\n")
+            yield {}
+
+        listings = list_members()
+        monkeypatch.setattr(leftovers, "_list_group", lambda _: next(listings))
+        asyncio.run(leftovers.end_group(tracker.pid))
+    assert tracker.returncode == 0
 
 
 async def test_sockets_of_other_programs_and_of_a_running_cluster_stay(cluster, tmp_path):
