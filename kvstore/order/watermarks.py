@@ -1,7 +1,7 @@
 """Tells a sidecar whether it has all puts and deletes of an author that it hears from only through others. Pure (no I/O).
 
 Each sidecar issues a *watermark* for its own changes, and the watermark travels behind them. A sidecar passes it on only together
-with the last of its log, so whoever has a watermark has also been sent the changes that it covers, or has been told of a gap.
+with the last of its log, so a sidecar with a watermark has also received the changes that it covers, or notice of a gap.
 """
 
 from __future__ import annotations

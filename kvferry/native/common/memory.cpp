@@ -70,7 +70,7 @@ PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint6
     if (source_ == Source::mapped) mapping_ = std::make_unique<PeerMapping>(fd_.get(), size_);
 }
 
-// If the peer has died, whoever drops the last reference to its file frees every page of it. That takes seconds for a
+// If the peer has died, dropping the last reference to its file frees all of its pages. That takes seconds for a
 // store, and the caller may hold the GIL or serve other links.
 PeerMemory::~PeerMemory() {
     constexpr uint64_t kMaxInlineBytes = 32 << 20;

@@ -23,7 +23,7 @@ class ArenaBacking:
 
     Args:
         get_regions: Returns the regions in which the arena is registered.
-        renew_regions: Closes those regions, and registers the arena anew without any memory.
+        renew_regions: Closes those regions, and registers the arena again without any memory.
         count_staging: Returns the bytes of the sidecar's other arenas, which are shared memory too, but no stores.
     """
 

@@ -136,7 +136,7 @@ class DiskBlocks:
 
     @property
     def num_unapplied(self) -> int:
-        """The number of the pool's store and evict events that the index has yet to follow, or 0 while it lists the pool anew."""
+        """The number of the pool's store and evict events that the index has yet to follow, or 0 while it rescans the pool."""
         return self.store.position - self._backlog.position if self._backlog.position >= 0 else 0
 
     def use(self) -> DiskUse:
