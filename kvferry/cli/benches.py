@@ -81,7 +81,9 @@ _BENCHES = {
         ("--sizes 64MiB,1GiB --blocks 64Ki,1Mi",),
     ),
     "store": _Benchmark(
-        "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
+        "Batch put and get through the Python client, and reads from a second sidecar.",
+        BenchStoreConfig,
+        ("--against mooncake,mooncake-local,redis", "--paths shm,tcp"),
     ),
     "audit": _Benchmark("Faults that the KV audit finds, its false findings and its cost.", BenchAuditConfig, ("--prompts 6",)),
     "weights": _Benchmark(

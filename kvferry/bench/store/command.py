@@ -19,6 +19,7 @@ from rich.table import Table
 
 from kvferry.bench.store.config import BenchStoreConfig, Peer
 from kvferry.bench.store.contenders import Contender, Kvferry, KvferryMooncake, KvferryMooncakePeer, Mooncake, Redis
+from kvferry.bench.store.prefixes import run_prefixes
 from kvferry.common.values import format_size
 from kvferry.errors import InternalError
 from kvferry.workers.device.pages import Bytes
@@ -50,6 +51,8 @@ class StoreRow:
 
 def run(config: BenchStoreConfig) -> int:
     """Run the benchmark. Raises ConfigError if a peer is not installed, and InternalError if a store returns wrong data."""
+    if config.paths:
+        return run_prefixes(config)
     rows = [row for size in config.sizes for row in _measure(config, size)]
     if config.json:
         print(json.dumps([asdict(row) for row in rows], indent=2))
