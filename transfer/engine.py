@@ -197,12 +197,19 @@ class Engine:
             raise
 
     def try_send(
-        self, ticket: Ticket, source_blocks: Sequence[BlockId], timeout_seconds: float, namespace: Namespace, on_end: OnEnd
+        self,
+        ticket: Ticket,
+        source_blocks: Sequence[BlockId],
+        timeout_seconds: float,
+        namespace: Namespace,
+        on_end: OnEnd,
+        traffic: TrafficClass = TrafficClass.HANDOFF,
     ) -> BlockSend | None:
         """Send fully computed blocks in one write, which is cheaper than a hand-off that tracks the progress of layers.
 
         Return None if this shortcut does not apply, for example because the peer is not connected or has another block size. The
-        caller must then use :meth:`try_open`.
+        caller must then use :meth:`try_open`. Traffic of a lower class than hand-offs takes the shortcut only if it fits in one
+        frame, so that a large read is paced by the link's scheduler and its receiver sees progress.
         """
         link = self._links.get(ticket.target)
         if link is None or link.carrier.ended or timeout_seconds <= 0:
@@ -214,7 +221,7 @@ class Engine:
             checksums = begin_checksums(self._checks, self._layout, source_blocks, ticket.layout, ticket.grant)
             if checksums is None:
                 return None
-        return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end)
+        return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end, traffic)
 
     def connect(self, ticket: Ticket) -> None:
         """Connect to the receiver that issued ``ticket``, with a fixed timeout that no request's deadline shortens.

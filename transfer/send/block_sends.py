@@ -26,6 +26,7 @@ from kvferry.transfer.send.checksum_sender import ChecksumSender
 from kvferry.transfer.send.frame_size import choose_oversize
 from kvferry.transfer.send.handoff import Handoff, HandoffLink, OnEnd
 from kvferry.transfer.send.open_handoffs import OpenHandoffs
+from kvferry.transfer.send.scheduler import frame_bytes
 from kvferry.transfer.send.session import FRAME_BYTES, Session
 from kvferry.transfer.send.transmitter import TAG
 from kvferry.transfer.transport import Batch, Completion, Op, Scope, TrafficClass
@@ -35,6 +36,7 @@ __all__ = ["BlockPlanner", "BlockSend"]
 
 _INT64 = np.dtype(np.int64)
 _OK = Status.OK
+_HANDOFF = TrafficClass.HANDOFF
 
 
 class BlockSendLink(HandoffLink, Protocol):
@@ -66,6 +68,7 @@ class BlockSend(Struct, eq=False):
     num_bytes: int
     num_pages: int
     handoff: Handoff | None = None
+    traffic: TrafficClass = TrafficClass.HANDOFF
 
     def abort(self, error: KvferryError) -> None:
         """Abort the transfer and notify the peer, like :meth:`Handoff.abort`."""
@@ -149,6 +152,7 @@ class BlockSender:
         namespace: Namespace,
         checksums: RunningChecksums | None,
         on_end: OnEnd,
+        traffic: TrafficClass,
     ) -> BlockSend | None:
         """Send ``blocks`` to the destination blocks that ``ticket`` names, in a single write.
 
@@ -164,6 +168,8 @@ class BlockSender:
             planner = self._planner = BlockPlanner(self._layout, ticket.layout)
         num_blocks = (grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens
         num_bytes = num_blocks * planner.block_bytes
+        if traffic is not _HANDOFF and num_bytes > frame_bytes(traffic):
+            return None
         num_pages = num_blocks * planner.block_pages
         now = shared.clock.now()
         with shared.lock:
@@ -171,6 +177,8 @@ class BlockSender:
                 return None
             batch_id = transmitter.reserve_unqueued(len(sends))
             batch = planner.plan(batch_id, blocks, grant) if batch_id else None
+            if batch is not None and traffic is not _HANDOFF:
+                batch = batch._replace(traffic=traffic)
             if batch is not None and checksums is not None:
                 # Start hashing before submitting the write, because hashing can raise. The caller must not get an exception while
                 # a write still reads its blocks.
@@ -179,7 +187,7 @@ class BlockSender:
                 return None
             deadline = now + seconds
             shared.last_deadline = deadline
-            send = BlockSend(link, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages)
+            send = BlockSend(link, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages, None, traffic)
             sends[batch_id] = send
             if deadline < transmitter.sleeps_until:
                 shared.carrier.wake()
@@ -209,7 +217,7 @@ class BlockSender:
             if checksums:
                 self._checksum_sender.enqueue(send.ticket, checksums)
                 transmitter.send()
-            transmitter.end_unqueued(send.num_bytes)
+            transmitter.end_unqueued(send.num_bytes, send.traffic)
             transmitter.record_rate(num_bytes, latency, now)
             del self.in_flight[batch_id]
             shared.used_at = now
@@ -239,7 +247,7 @@ class BlockSender:
                 plans,
                 send.started_at,
                 send.deadline,
-                TrafficClass.HANDOFF,
+                send.traffic,
                 send.namespace,
                 None,
                 send.on_end,

@@ -197,13 +197,14 @@ class Link:
         namespace: Namespace,
         checksums: RunningChecksums | None,
         on_end: OnEnd,
+        traffic: TrafficClass = TrafficClass.HANDOFF,
     ) -> BlockSend | None:
         """Send ``blocks`` to the destination blocks that ``ticket`` names, in a single write.
 
         Return None if this fast path does not apply, for example because the link is busy or a block is partial. The caller must
         then use :meth:`open`, whose hand-off splits the KV into several writes and queues them.
         """
-        return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end)
+        return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end, traffic)
 
     def promote_sends(self) -> None:
         """Give each transfer that was sent as a single write a full :class:`Handoff` object.

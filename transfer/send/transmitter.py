@@ -130,21 +130,21 @@ class Transmitter:
         completes, or pass it to a hand-off with :meth:`adopt`.
         """
         counted, credit = _measure_unqueued(nbytes)
-        if not (is_first or self._scheduler.is_clear(_HANDOFF)):
+        if not (is_first or self._scheduler.is_clear(batch.traffic)):
             return False
         if not self._credit.take(credit, self._carrier.wake, first=is_first):
             return False
-        self._scheduler.count_frame(_HANDOFF, counted)
+        self._scheduler.count_frame(batch.traffic, counted)
         if not self._carrier.submit(batch):
-            self.end_unqueued(nbytes)
+            self.end_unqueued(nbytes, batch.traffic)
             return False
         if is_first:
             self._sizer.start(now)
         return True
 
-    def end_unqueued(self, nbytes: int) -> None:
+    def end_unqueued(self, nbytes: int, traffic: TrafficClass = _HANDOFF) -> None:
         counted, credit = _measure_unqueued(nbytes)
-        self._scheduler.landed(_HANDOFF, counted)
+        self._scheduler.landed(traffic, counted)
         self._credit.give(credit)
 
     def adopt(self, batch: int, handoff: Handoff, nbytes: int) -> None:

@@ -14,6 +14,8 @@ from kvferry.layout import CROSS_LAYER, FUSED, HND, Axis
 from kvferry.transfer import native
 from kvferry.transfer.integrity import checksummer
 from kvferry.transfer.receive.windows import WindowOpener
+from kvferry.transfer.send import scheduler
+from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig
 
@@ -37,15 +39,15 @@ def rig(tmp_path):
 class Transfer:
     """Sends as a sidecar does: without a session if the link accepts that."""
 
-    def __init__(self, source, ticket, seconds=PATIENCE, namespace=NO_NAMESPACE):
+    def __init__(self, source, ticket, seconds=PATIENCE, namespace=NO_NAMESPACE, traffic=TrafficClass.HANDOFF):
         self.grant = ticket.grant
         self.blocks = source.blocks(ticket.grant.tokens)
         self.ended = Future()
         self.num_ends = 0
         source.engine.connect(ticket)
-        self.send = transfer = source.engine.try_send(ticket, self.blocks, seconds, namespace, self._end)
+        self.send = transfer = source.engine.try_send(ticket, self.blocks, seconds, namespace, self._end, traffic)
         if transfer is None:
-            transfer = source.engine.try_open(ticket, self.blocks, seconds, namespace=namespace, on_end=self._end)
+            transfer = source.engine.try_open(ticket, self.blocks, seconds, traffic, namespace, self._end)
             transfer.send_all()
         self.abort = transfer.abort
 
@@ -102,7 +104,8 @@ def test_each_random_transfer_ends_exactly_once_and_its_faults_do_not_affect_oth
                 target.gate.revoke(grant, ABORTED)
             seconds = 1e-6 if fault == "timeout" else PATIENCE
             namespace = draw.choice([NO_NAMESPACE] * 9 + ["other"])
-            faults[Transfer(source, target.ticket(grant), seconds, namespace)] = fault
+            traffic = draw.choice([TrafficClass.HANDOFF, *TrafficClass])
+            faults[Transfer(source, target.ticket(grant), seconds, namespace, traffic)] = fault
         for transfer, fault in faults.items():
             if fault == "abort":
                 transfer.abort(ABORTED)
@@ -115,6 +118,8 @@ def test_each_random_transfer_ends_exactly_once_and_its_faults_do_not_affect_oth
                 target.gate.adopt(transfer.grant)
         target.gate.wait_all_free()
         assert source.engine._credit.used == 0
+        (link,) = source.engine._links.values()
+        assert not any(link._transmitter._scheduler._frames.values())
         history += faults
     assert {transfer.num_ends for transfer in history} == {1}
     assert {transfer.send.handoff is None for transfer in history if transfer.send} == {True, False}
@@ -139,6 +144,24 @@ def test_send_to_a_frozen_peer_fails_on_abort_timeout_peer_death_or_shutdown(rig
     report, error = transfer.ended.result(PATIENCE)
     assert (type(error), report.bytes, source.engine._credit.used) == (expected, 0, 0)
     target.kill()
+
+
+@pytest.mark.parametrize("traffic", [TrafficClass.STORE, TrafficClass.BACKGROUND])
+def test_lower_traffic_class_takes_the_fast_path_only_for_one_frame(rig, traffic, monkeypatch):
+    monkeypatch.setattr(scheduler, "FRAME_BYTES", 2 * LAYOUT.block_bytes)
+    monkeypatch.setattr(scheduler, "BACKGROUND_FRAME_BYTES", 2 * LAYOUT.block_bytes)
+    source = rig.source(POLICIES[Path.SHM])
+    target = rig.target()
+    source.engine.connect(target.ticket(grant := target.gate.open(2 * SIZE)))
+    (link,) = source.engine._links.values()
+    submit = link.carrier.submit
+    batches = []
+    monkeypatch.setattr(link.carrier, "submit", lambda batch: batches.append(batch) or submit(batch))
+    check_delivery(source, target, small := Transfer(source, target.ticket(grant), traffic=traffic))
+    assert (small.send.handoff, len(batches)) == (None, 1)
+    check_delivery(source, target, large := Transfer(source, target.ticket(target.gate.open(3 * SIZE)), traffic=traffic))
+    assert large.send is None
+    assert {batch.traffic for batch in batches} == {traffic}
 
 
 def test_abort_during_the_final_checksum_step_fails_sender_and_receiver(rig, policy, monkeypatch):
