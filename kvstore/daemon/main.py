@@ -23,8 +23,8 @@ from kvferry.common.priority import go_first
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.addresses import complete_addresses
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.names import reserve_name
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.sidecar import Sidecar
 
 __all__ = ["run", "serve"]

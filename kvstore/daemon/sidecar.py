@@ -34,32 +34,32 @@ from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.kvstore.auto_sizes import size_disk, size_store
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
+from kvferry.kvstore.daemon.cache.opening import list_disk_dirs, open_bucket_floors, open_tiers
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.erasing.history import erase_history
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
-from kvferry.kvstore.daemon.erasing.unopened import UnopenedDisks
+from kvferry.kvstore.daemon.erasing.service import OrderService
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.identity import PRIMARY, PoolId, Purpose
 from kvferry.kvstore.daemon.links.ahead import connect_ahead
 from kvferry.kvstore.daemon.links.prober import Prober
 from kvferry.kvstore.daemon.links.service import LinkService
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
-from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.monitoring.exporter import Exporter
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.monitoring.native_core import explain_missing_core
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
-from kvferry.kvstore.daemon.order.service import OrderService
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.identity import PRIMARY, PoolId, Purpose
 from kvferry.kvstore.daemon.pools.memory import PoolMemory, find_nodes
 from kvferry.kvstore.daemon.pools.placement import StorePlacement
+from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.drives import find_hung
-from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_bucket_floors, open_tiers
+from kvferry.kvstore.daemon.tiers.unopened_disks import UnopenedDisks
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvferry.cli.checks import fabric
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.netlink import read_rdma_counters
 from kvferry.transfer.verbs.connection import Adapter

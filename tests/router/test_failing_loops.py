@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("supervised")
 BROKEN_SAMPLER = """
 import sys
 from kvferry.cli import main
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 
 refresh = FabricMonitor.refresh
 

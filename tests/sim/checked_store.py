@@ -7,7 +7,7 @@ from typing import Any
 
 from kvferry.control import OpenGrant
 from kvferry.handoff import Grant
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.transfer.grants import Command, GrantTable
 from kvferry.types import Epoch, GrantId, OwnerId

@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, PagesReady
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import Layout
 from kvferry.native.status import Status
 from kvferry.node import RailUse

@@ -26,17 +26,17 @@ from kvferry.control import Attached
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.attachment import doorbell as bells_module
-from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.blocks import store as store_module
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.membership.drain import Drain
-from kvferry.kvstore.daemon.pools import store as store_module
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration
 from kvferry.kvstore.daemon.replication import hot_prefixes as demand
 from kvferry.kvstore.daemon.replication import peers as shares_module
+from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.rpc.services import PoolServices
 from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.transfers import doorbell as bells_module
+from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.pool import idle
 from kvferry.layout import Layout

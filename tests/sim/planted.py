@@ -15,10 +15,10 @@ from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore import native_pool
-from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
-from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.replication import copying
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
+from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.deadlines import Deadlines

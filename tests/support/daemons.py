@@ -25,9 +25,9 @@ from kvferry.errors import OverloadedError
 from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.arena import Arena
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo

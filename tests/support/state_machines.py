@@ -11,7 +11,7 @@ from typing import Any
 
 from kvferry.errors import CancelledByCallerError, ChecksumMismatchError, InternalError, PeerUnavailableError
 from kvferry.kvstore import hold_steps
-from kvferry.kvstore.daemon.membership import lifecycle
+from kvferry.kvstore.daemon.pools import lifecycle
 from kvferry.node import NodeState
 from kvferry.router.fleet import pairs
 from kvferry.router.request import lifecycle as attempt

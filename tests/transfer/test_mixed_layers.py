@@ -7,7 +7,7 @@ import pytest
 
 from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.layout import FUSED, NHD, DType, Layout, differences
 
 MIXED = Layout(3, 1, 1, 3, DType.UINT8, 1, 2, FUSED, layer_dims=(1, 3, 1), layer_order=(0, 2, 1))

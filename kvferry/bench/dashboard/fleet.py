@@ -23,9 +23,9 @@ from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import Ticket
 from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.launch.cluster import free_port
 from kvferry.launch.http import get
 from kvferry.layout import DType, Layout

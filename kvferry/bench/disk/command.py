@@ -29,8 +29,8 @@ from kvferry.common.options import format_size
 from kvferry.control import Acquire, Acquired, Empty, Seal
 from kvferry.errors import ConfigError, InternalError
 from kvferry.keys import BlockKey, Fingerprint
+from kvferry.kvstore.daemon.blocks.slots import allocate_buffer
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS
-from kvferry.kvstore.daemon.tiers.slots import allocate_buffer
 from kvferry.kvstore.disk.files import Bytes, measure_slot, open_direct
 from kvferry.kvstore.disk.records import RECORD_BYTES
 from kvferry.layout import DType, Layout

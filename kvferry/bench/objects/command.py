@@ -23,7 +23,7 @@ from kvferry.clock import SystemClock
 from kvferry.common.options import format_size
 from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, folder_of, name_of
 from kvferry.layout import DType, Layout

@@ -30,7 +30,7 @@ from kvferry.config import PathPolicy
 from kvferry.control import OpenGrant
 from kvferry.handoff import DataEndpoint, PagesReady, Ticket
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity

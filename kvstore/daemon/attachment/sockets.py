@@ -20,9 +20,9 @@ from kvferry.errors import ConfigError, ProtocolError
 from kvferry.kvstore import device_export
 from kvferry.kvstore.arena import Arena, send_arena
 from kvferry.kvstore.daemon.attachment.device_loan import serve_loan
+from kvferry.kvstore.daemon.blocks.mappings import Mappings
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.progress import PROGRESS_FILE
 from kvferry.transfer.exchange import channel

@@ -7,9 +7,9 @@ from functools import partial
 
 from kvferry.common.supervisor import restarting
 from kvferry.keys import Namespace
+from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.order.state import Order
-from kvferry.kvstore.daemon.pools.lookups import Lookups
 
 
 async def erase_history(order: Order, lookups: Lookups) -> None:

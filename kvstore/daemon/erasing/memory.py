@@ -12,10 +12,10 @@ from functools import partial
 from typing import cast
 
 from kvferry.errors import PeerUnavailableError
+from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.messages import TierErasure

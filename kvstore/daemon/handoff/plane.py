@@ -14,8 +14,8 @@ from kvferry.common import tracing
 from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, PagesReady, Ticket
-from kvferry.kvstore.daemon.handoff.outgoing import Deferred, log_handoff, without_checksums
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.transfers.outgoing import Deferred, log_handoff, without_checksums
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.exchange.driver import OnPushed, Run
 from kvferry.transfer.exchange.messages import Reply, Request

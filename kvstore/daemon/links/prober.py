@@ -23,6 +23,7 @@ from kvferry.common.values import name_list
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.errors import ConfigError, KvferryError, OverloadedError, StaleGrantError
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.links.measurement import Measurement, Scratch, measure
 from kvferry.kvstore.daemon.links.pairings import Pairings
@@ -35,7 +36,6 @@ from kvferry.kvstore.daemon.links.port_activity import (
     read_byte_counts,
 )
 from kvferry.kvstore.daemon.links.starvation import Starvation, StarvationMeter
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.threads import OwnThreads, in_own_thread
 from kvferry.proto.codec import links, rpc

@@ -23,11 +23,11 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.config import DaemonConfig
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
+from kvferry.kvstore.daemon.identity import find_sidecar
 from kvferry.kvstore.daemon.links.pairings import Pairings
 from kvferry.kvstore.daemon.links.prober import Prober, describe_error
 from kvferry.kvstore.daemon.links.schedule import SEVERE_RATIO, ProbeSchedule
 from kvferry.kvstore.daemon.links.traffic import SAMPLE_SECONDS, Totals, TrafficWatch
-from kvferry.kvstore.daemon.pools.identity import find_sidecar
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.proto.codec import links, rpc
 from kvferry.proto.codec.channels import Channels

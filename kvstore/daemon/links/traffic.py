@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import RailTraffic
-from kvferry.kvstore.daemon.pools.identity import find_sidecar
+from kvferry.kvstore.daemon.identity import find_sidecar
 from kvferry.transfer.verbs.port_uses import Route
 
 SAMPLE_SECONDS = 0.5

@@ -1,4 +1,1 @@
-"""The sidecar's Prometheus metrics and HTTP probes.
-
-The *fabric* is the network as the host sees it: RDMA ports, interfaces and TCP connections. Read ``exporter.py`` first.
-"""
+"""The sidecar's Prometheus metrics and HTTP probes. Read ``exporter.py`` first."""

@@ -15,10 +15,10 @@ from kvferry.common import logs
 from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 from kvferry.errors import KvferryError, Reason
 from kvferry.handoff import HandoffReport
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor, Sample
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.node import RDMA_REQUIRED, NodeState, Port, Refusal
 from kvferry.transfer.exchange.reading import is_peer_abort
 from kvferry.transfer.fabric.diagnosis import Signal

@@ -17,8 +17,8 @@ from typing import Protocol
 
 from kvferry.errors import InvalidRequestError, OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.order.state import Order
-from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of

@@ -27,16 +27,16 @@ from kvferry.errors import (
 )
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
-from kvferry.kvstore.daemon.handoff.incoming import IncomingTransfers
-from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers, SendObserver
-from kvferry.kvstore.daemon.membership.lifecycle import Lifecycle
-from kvferry.kvstore.daemon.pools.device_grants import DeviceGrants
-from kvferry.kvstore.daemon.pools.growth import Growth
-from kvferry.kvstore.daemon.pools.lookups import Lookups
-from kvferry.kvstore.daemon.pools.mappings import Mappings
-from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
+from kvferry.kvstore.daemon.blocks.growth import Growth
+from kvferry.kvstore.daemon.blocks.lookups import Lookups
+from kvferry.kvstore.daemon.blocks.mappings import Mappings
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.transfers.incoming import IncomingTransfers
+from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers, SendObserver
 from kvferry.kvstore.pool import BlockPool, idle
 from kvferry.kvstore.pool.leftovers import Leftovers
 from kvferry.layout import Layout

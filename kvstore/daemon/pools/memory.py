@@ -24,12 +24,12 @@ from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.arena import Arena, create_arena, create_sparse_arena
 from kvferry.kvstore.auto_sizes import create_store_arena
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
-from kvferry.kvstore.daemon.pools.backing import ArenaBacking
+from kvferry.kvstore.daemon.blocks.backing import ArenaBacking
+from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
+from kvferry.kvstore.daemon.blocks.growth import Growth
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.device_grants import DeviceGrants
-from kvferry.kvstore.daemon.pools.growth import Growth
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.machine_memory import count_lockable_bytes
 from kvferry.kvstore.numa import NumaNode, choose_nodes, list_nodes

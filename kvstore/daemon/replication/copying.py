@@ -17,8 +17,8 @@ from kvferry.control import BlocksRead, Empty, OpenGrant, ReadBlocks
 from kvferry.errors import KvferryError, ProtocolError
 from kvferry.handoff import Grant, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication.progress import Patience, request_blocks
 from kvferry.kvstore.pool import prompts
 from kvferry.node import NodeInfo

@@ -21,8 +21,8 @@ from kvferry.control import TakeOver
 from kvferry.errors import KvferryError, OutOfBlocksError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts, lease_prefix, name_copy, receiving, store_received
 from kvferry.kvstore.daemon.replication.drain_order import rank_ends
 from kvferry.kvstore.daemon.replication.peers import can_use, successors

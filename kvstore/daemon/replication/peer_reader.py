@@ -20,8 +20,8 @@ from kvferry.common.protocol.restores import PEER_READ_SECONDS, RESTORE_SECONDS
 from kvferry.control import ReadBlocks
 from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication.copying import count_missing, name_copy, receiving
 from kvferry.kvstore.daemon.replication.holders import count_held, locate_more
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources

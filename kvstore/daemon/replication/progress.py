@@ -16,7 +16,7 @@ import grpc.aio
 from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import DeadlineExceededError, OverloadedError, Stage, Where
 from kvferry.handoff import Grant
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers.costs import Backlog
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId

@@ -11,9 +11,9 @@ from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import LayoutMismatchError, OverloadedError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
-from kvferry.kvstore.daemon.pools.values import find_values
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.order.values import find_values
 from kvferry.kvstore.daemon.replication.copying import lease_prefix
 from kvferry.kvstore.daemon.replication.peers import same_blocks
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS

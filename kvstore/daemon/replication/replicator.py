@@ -28,8 +28,8 @@ from kvferry.errors import (
     PeerUnavailableError,
     Where,
 )
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, name_copy, read, receiving
 from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.daemon.replication.peers import (

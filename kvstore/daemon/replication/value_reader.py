@@ -14,7 +14,7 @@ from kvferry.control import OpenGrant, ReadBlocks
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication.copying import name_copy
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks

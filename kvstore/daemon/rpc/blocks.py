@@ -12,9 +12,9 @@ from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.control import EvictPrompt, FindBlocks, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of

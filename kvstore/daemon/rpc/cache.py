@@ -36,12 +36,13 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Ticket
 from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
+from kvferry.kvstore.daemon.cache.members import Members
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.cache.sweeper import Sweeper
 from kvferry.kvstore.daemon.membership.announcer import Reporter
-from kvferry.kvstore.daemon.order.sweeper import Sweeper
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.joint_writes import JointWrites
-from kvferry.kvstore.daemon.pools.members import Members
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
 from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
@@ -49,7 +50,6 @@ from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
-from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from kvferry.kvstore.daemon.rpc.values import ValueService, limit_removal

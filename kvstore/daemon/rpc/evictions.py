@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool.journal import Removed
 

@@ -26,10 +26,10 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.handoff import HandoffReport, Ticket
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.daemon.tiers.flush import flush_tiers

@@ -15,10 +15,10 @@ from itertools import chain, count
 from kvferry.control import Lease
 from kvferry.errors import CancelledByCallerError, OutOfBlocksError, OverloadedError, ProtocolError
 from kvferry.keys import BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.members import Members
-from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.pools.values import Found, find_values
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.members import Members
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.order.values import Found, find_values
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
 from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher

@@ -24,19 +24,19 @@ from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.erasing.disk import OpenSweep
-from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
+from kvferry.kvstore.daemon.blocks.slots import ProgressCallback, ignore_progress
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_while_advancing
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
+from kvferry.kvstore.daemon.tiers.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.tiers.disk_owner import DiskOwner
 from kvferry.kvstore.daemon.tiers.disk_queue import Operation, OperationQueue, RunningOperations, abandon, reap
 from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
 from kvferry.kvstore.daemon.tiers.disk_setup import create_index, open_files
+from kvferry.kvstore.daemon.tiers.disk_sweep import OpenSweep
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.daemon.tiers.drives import Drives
-from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, ignore_progress
 from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.files import DiskFolder

@@ -26,12 +26,12 @@ from itertools import takewhile
 from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
-from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.rpc.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.tiers.disk_restore import Restore
-from kvferry.kvstore.daemon.tiers.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError

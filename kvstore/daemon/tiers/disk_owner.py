@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate, GatedPool
 from kvferry.kvstore.daemon.pools.base import WorkerSession
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.types import NodeAddress
 
 

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from itertools import islice, takewhile
 
-from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.slots import GROUP_SECONDS, SlotBuffers
+from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, SlotBuffers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.stripes import StripedFiles

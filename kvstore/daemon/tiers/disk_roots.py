@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.disk.records import describe

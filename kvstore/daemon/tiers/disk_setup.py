@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.slots import count_batch_slots
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.tiers.drives import Drives
-from kvferry.kvstore.daemon.tiers.slots import count_batch_slots
 from kvferry.kvstore.disk.files import measure_slot
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.lifetimes import Lifetimes

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.cache.pool import CachePool
 
 log = logging.getLogger(__name__)
 

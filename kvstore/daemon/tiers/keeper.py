@@ -23,8 +23,8 @@ from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, get_tenant
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex, Keep

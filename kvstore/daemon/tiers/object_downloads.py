@@ -13,8 +13,8 @@ from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer
 from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, name_run
-from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer
 from kvferry.kvstore.objects.bucket import Bucket
 from kvferry.kvstore.objects.runs import (
     RUN_BLOCKS,

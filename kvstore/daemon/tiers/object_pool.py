@@ -8,12 +8,12 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects.bucket import Bucket
 from kvferry.kvstore.objects.rechecks import Rechecks
 from kvferry.kvstore.objects.runs import (

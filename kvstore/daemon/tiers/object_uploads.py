@@ -11,10 +11,10 @@ from kvferry.clock import Clock
 from kvferry.common.supervisor import report_failure
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_run
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import (
     REFRESH_SECONDS,

@@ -23,14 +23,14 @@ from kvferry.common.protocol.extra_keys import is_extra
 from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.blocks.slots import fill
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import Cost
 from kvferry.kvstore.daemon.tiers.object_downloads import Downloader
 from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_full_runs
 from kvferry.kvstore.daemon.tiers.object_uploads import Uploader
-from kvferry.kvstore.daemon.tiers.slots import fill
 from kvferry.kvstore.disk.records import NO_TENANT
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import (

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.protocol.tail_keys import is_tail, may_have_tails
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Removed, Stored

@@ -10,8 +10,8 @@ from kvferry.common.supervisor import report_failure
 from kvferry.control import Acquire, Prefetch
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.cache import CachePool, PrefetchOutcome
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.pool import CachePool, PrefetchOutcome
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.types import OwnerId
 

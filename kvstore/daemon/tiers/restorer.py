@@ -17,7 +17,7 @@ from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource

@@ -13,8 +13,8 @@ import pytest
 from kvferry.clock import ManualClock
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers import restorer as restoring_module
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo

@@ -21,14 +21,14 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady
 from kvferry.kvstore.arena import attach_arena, create_arena
 from kvferry.kvstore.daemon import main, threads
-from kvferry.kvstore.daemon.attachment import doorbell as bells
 from kvferry.kvstore.daemon.attachment import sockets
-from kvferry.kvstore.daemon.attachment.push_queues import clip_span
 from kvferry.kvstore.daemon.attachment.sockets import MemorySocket, SocketDir
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership import announcer as announcer_module
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.transfers import doorbell as bells
+from kvferry.kvstore.daemon.transfers.push_queues import clip_span
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo
 from kvferry.transfer.native import Doorbell

@@ -16,7 +16,7 @@ from kvferry.config import Common, DaemonConfig, PathPolicy
 from kvferry.control import Drain, Empty, FindBlocks
 from kvferry.errors import NotFoundError, PeerUnavailableError, StaleGrantError
 from kvferry.kvstore.daemon import sidecar as sidecar_module
-from kvferry.kvstore.daemon.membership import lifecycle
+from kvferry.kvstore.daemon.pools import lifecycle
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.regions import Regions

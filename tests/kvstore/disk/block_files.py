@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.disk.files import Bytes, DiskFiles
 from kvferry.kvstore.disk.records import Record, describe
 from kvferry.layout import DType, Layout

@@ -17,7 +17,7 @@ import xxhash
 
 from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
 from kvferry.transfer import native

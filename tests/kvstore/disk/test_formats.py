@@ -13,8 +13,8 @@ import pytest
 
 from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.disk.files import Bytes, DiskFolder
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.disk.records import Record, describe, read_records

@@ -3,7 +3,7 @@
 import pytest
 
 from kvferry.control import ListPrompts
-from kvferry.kvstore.daemon.rpc.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.pool import BlockPool, prediction, prompts
 from kvferry.types import Pin
 from tests.kvstore.pool.line_counts import count_lines

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvferry.control import ListPrompts
 from kvferry.keys import Fingerprint, block_keys
-from kvferry.kvstore.daemon.rpc import catalog
+from kvferry.kvstore.daemon.blocks import catalog
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool import BlockPool, key_links, prompts
 from kvferry.kvstore.pool.block_map import Columns, build_map

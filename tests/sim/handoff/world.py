@@ -15,8 +15,9 @@ from unittest import mock
 import msgspec
 
 from kvferry.errors import DeadlineExceededError, KvferryError
+from kvferry.kvstore.daemon.blocks import store
 from kvferry.kvstore.daemon.handoff import callers, peers, ranks
-from kvferry.kvstore.daemon.pools import base, store
+from kvferry.kvstore.daemon.pools import base
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer import engine as transfer_engine

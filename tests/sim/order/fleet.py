@@ -14,7 +14,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.kvstore.daemon.order import service, state, storage
+from kvferry.kvstore.daemon.erasing import service
+from kvferry.kvstore.daemon.order import state, storage
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress

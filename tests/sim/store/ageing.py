@@ -15,9 +15,9 @@ from unittest import mock
 import kvferry
 from kvferry.common import open_files
 from kvferry.kvstore.daemon import sidecar
+from kvferry.kvstore.daemon.blocks import lookups
 from kvferry.kvstore.daemon.monitoring import rdma_fallbacks
 from kvferry.kvstore.daemon.order import exchange
-from kvferry.kvstore.daemon.pools import lookups
 from kvferry.kvstore.daemon.tiers import costs
 from kvferry.kvstore.disk import lifetimes
 from kvferry.kvstore.order import gaps, watermarks

@@ -11,8 +11,8 @@ from functools import partial
 from random import Random
 
 from kvferry.kvstore import growth
+from kvferry.kvstore.daemon.blocks.growth import Growth
 from kvferry.kvstore.daemon.order import gate
-from kvferry.kvstore.daemon.pools.growth import Growth
 from kvferry.kvstore.pool.journal import Removal, Removed
 from tests.sim.store.plan import BLOCK_BYTES
 

@@ -25,12 +25,14 @@ import numpy as np
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.daemon import sidecar, threads
 from kvferry.kvstore.daemon.attachment import sockets
+from kvferry.kvstore.daemon.blocks import slots
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.cache import members
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
-from kvferry.kvstore.daemon.pools import base, members
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.pools import base
 from kvferry.kvstore.daemon.replication.replicator import Replicator
-from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, object_uploads, restorer, slots
+from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, object_uploads, restorer
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.objects import bucket, cooldown, scan, sweep

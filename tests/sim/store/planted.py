@@ -44,7 +44,7 @@ def _replaces(target, symptom):
     return register
 
 
-@_replaces("kvstore.daemon.pools.mappings.Mappings.is_mapped", "(wrong|foreign) bytes")
+@_replaces("kvstore.daemon.blocks.mappings.Mappings.is_mapped", "(wrong|foreign) bytes")
 def no_quarantine_for_frozen_clients(*_):
     return False
 
@@ -59,17 +59,17 @@ def lease_cannot_be_extended(*_):
     return 0
 
 
-@_replaces("kvstore.daemon.pools.store.Store.lift_fence", "leak|needless error")
+@_replaces("kvstore.daemon.blocks.store.Store.lift_fence", "leak|needless error")
 def quarantine_never_ends(*_):
     pass
 
 
-@_replaces("kvstore.daemon.pools.joint_writes.JointWrites.forget", "wrong bytes")
+@_replaces("kvstore.daemon.cache.joint_writes.JointWrites.forget", "wrong bytes")
 def aborted_part_counts_as_written(_, writes, writer):
     writes.commit(writer)
 
 
-@_replaces("kvstore.daemon.pools.joint_writes.JointWrites._expire", "leak")
+@_replaces("kvstore.daemon.cache.joint_writes.JointWrites._expire", "leak")
 def joint_write_waits_for_ever(*_):
     pass
 
@@ -110,7 +110,7 @@ def lease_does_not_wait(acquire, *arguments, **named):
     return acquire(*arguments, **named | {"waits": False})
 
 
-@_replaces("kvstore.daemon.pools.cache.CachePool.is_being_deleted", "starved put")
+@_replaces("kvstore.daemon.cache.pool.CachePool.is_being_deleted", "starved put")
 def readers_overtake_a_deletion(*_):
     return False
 
@@ -135,12 +135,12 @@ def writer_copies_the_next_block(copy_out, blocks, placed):
     return copy_out(blocks, [(block ^ 1, record) for block, record in placed])
 
 
-@_replaces("kvstore.daemon.pools.store.Store._require_grown", "needless eviction")
+@_replaces("kvstore.daemon.blocks.store.Store._require_grown", "needless eviction")
 def growing_store_evicts(*_):
     pass
 
 
-@_replaces("kvstore.daemon.pools.store.Store.grow", "unbacked memory|wrong bytes")
+@_replaces("kvstore.daemon.blocks.store.Store.grow", "unbacked memory|wrong bytes")
 def block_is_usable_before_it_has_memory(grow, store, num_usable, *, is_growing):
     grow(store, min(num_usable + 1, store.layout.blocks), is_growing=is_growing)
 
@@ -223,12 +223,12 @@ async def sidecar_serves_before_it_catches_up(send_to, exchange, peers, *, wants
     await send_to(exchange, () if wants_news else peers, **named)
 
 
-@_replaces("kvstore.daemon.order.service.OrderService.erase", "needless miss")
+@_replaces("kvstore.daemon.erasing.service.OrderService.erase", "needless miss")
 def erase_covers_every_tenant(erase, service, request, call):
     return erase(service, replace(request, scope=replace(request.scope, tenant=None)), call)
 
 
-@_replaces("kvstore.daemon.erasing.disk.OpenSweep._zero_free_slots", "erased bytes: a drive")
+@_replaces("kvstore.daemon.tiers.disk_sweep.OpenSweep._zero_free_slots", "erased bytes: a drive")
 async def erased_slots_keep_their_bytes(*_):
     pass
 
@@ -250,7 +250,7 @@ def reused_slot_counts_as_zeroed(add, table, record):
     table._is_zeroed[record.slot] = was_zeroed
 
 
-@_replaces("kvstore.daemon.erasing.unopened.UnopenedDisks._sweep", "erased bytes: a drive")
+@_replaces("kvstore.daemon.tiers.unopened_disks.UnopenedDisks._sweep", "erased bytes: a drive")
 async def erase_skips_closed_pools(*_):
     pass
 

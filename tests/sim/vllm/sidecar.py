@@ -10,9 +10,9 @@ import numpy as np
 from kvferry.config import PathPolicy
 from kvferry.control import RankPools
 from kvferry.handoff import DataEndpoint
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices
 from kvferry.kvstore.directory import EmbeddedDirectory

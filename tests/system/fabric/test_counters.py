@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.transfer.fabric.diagnosis import Cause
 
 SINK = """

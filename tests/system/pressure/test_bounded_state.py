@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 import kvferry
-from kvferry.kvstore.daemon.pools.ledger import GrantLedger
+from kvferry.kvstore.daemon.blocks.ledger import GrantLedger
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.keeper import Keeper

@@ -14,7 +14,7 @@ import pytest
 
 from kvferry import errors
 from kvferry.control import FindBlocks
-from kvferry.kvstore.daemon.order import service
+from kvferry.kvstore.daemon.erasing import service
 from kvferry.proto.codec import api
 from kvferry.workers import store_adapters
 from kvferry.workers.client.store.value_format import hash_heads, make_value_spec

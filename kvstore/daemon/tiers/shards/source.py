@@ -18,12 +18,12 @@ import numpy as np
 
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
+from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, fill
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChains
 from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
-from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId

@@ -9,11 +9,11 @@ import pytest
 
 from kvferry.control import Lease
 from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.cache.sweeper import Sweeper
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
 from kvferry.kvstore.daemon.order.gate import Gate
-from kvferry.kvstore.daemon.order.sweeper import Sweeper
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.pool.native.table import NativeTable

@@ -8,8 +8,8 @@ import pytest
 
 from kvferry.clock import SystemClock
 from kvferry.errors import PeerUnavailableError
+from kvferry.kvstore.daemon.erasing.service import OrderService
 from kvferry.kvstore.daemon.order import exchange, peers, state, storage, updates
-from kvferry.kvstore.daemon.order.service import OrderService
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.proto.codec.channels import Channels

@@ -13,8 +13,8 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, ProtocolError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Namespace
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.node import WorkerInfo
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import NodeAddress, Role

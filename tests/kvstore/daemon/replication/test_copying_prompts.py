@@ -16,10 +16,10 @@ from kvferry.cli import main
 from kvferry.config import PathPolicy
 from kvferry.control import CopyProgress
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import replicator as replicas
 from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.directory import Replica
 from kvferry.kvstore.pool import idle
 from kvferry.transfer.transport import TrafficClass

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.replication.peer_reader import StripedRead
 from kvferry.layout import DType, Layout
 from kvferry.types import OwnerId

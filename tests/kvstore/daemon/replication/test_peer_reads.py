@@ -19,8 +19,8 @@ from kvferry.config import PathPolicy
 from kvferry.control import Acquire, Announce, BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError, StaleGrantError
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
 from kvferry.kvstore.daemon.replication import progress
 from kvferry.kvstore.daemon.replication.read_server import ReadServer

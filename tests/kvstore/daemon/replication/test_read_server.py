@@ -16,11 +16,11 @@ from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.blocks.slots import ProgressCallback
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.replication import read_server as lender_module
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Replicator
-from kvferry.kvstore.daemon.tiers.slots import ProgressCallback
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.transport import TrafficClass

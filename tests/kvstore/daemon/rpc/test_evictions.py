@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.rpc import evictions as evictions_module
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.disk.index import DiskIndex

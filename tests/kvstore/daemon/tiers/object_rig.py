@@ -13,8 +13,8 @@ import numpy as np
 from kvferry.clock import ManualClock
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 from kvferry.kvstore.objects.bucket import Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS

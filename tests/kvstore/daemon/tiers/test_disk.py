@@ -19,13 +19,14 @@ from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, InvalidRequestError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
+from kvferry.kvstore.daemon.blocks import slots
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer, ignore_progress
+from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.pools.base import WorkerSession
-from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
-from kvferry.kvstore.daemon.tiers import disk_blocks, slots
+from kvferry.kvstore.daemon.tiers import disk_blocks
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer, ignore_progress
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.index import Keep

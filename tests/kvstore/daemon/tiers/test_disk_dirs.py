@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from kvferry.control import Lease
-from kvferry.kvstore.daemon.tiers import slots
+from kvferry.kvstore.daemon.blocks import slots
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
 from tests.kvstore.daemon.conftest import WORKER, chain

@@ -12,7 +12,8 @@ import pytest
 
 from kvferry.control import Lease
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.daemon.tiers import disk, drives, keeper, slots, watched_drive
+from kvferry.kvstore.daemon.blocks import slots
+from kvferry.kvstore.daemon.tiers import disk, drives, keeper, watched_drive
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.proto.codec import api
 from kvferry.types import Pin

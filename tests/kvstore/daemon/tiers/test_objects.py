@@ -17,10 +17,10 @@ import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.daemon.pools.store import PoolGeneration
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.tiers import object_pool
 from kvferry.kvstore.daemon.tiers import objects as tier_module
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects import bucket as bucket_module
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import RUN_BLOCKS

@@ -11,7 +11,7 @@ import pytest
 from kvferry.control import Acquire
 from kvferry.errors import CancelledByCallerError, OutOfBlocksError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers import restorer as restoring_module
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.types import OwnerId

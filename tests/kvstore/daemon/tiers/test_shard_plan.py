@@ -7,9 +7,9 @@ import pytest
 
 from kvferry.errors import LayoutMismatchError
 from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.tiers.shards.plan import group_replicas
 from kvferry.kvstore.daemon.tiers.shards.ranks import Rank
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
 from kvferry.node import ShardFormat
 

@@ -38,7 +38,7 @@ def join(start_sidecar, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
     monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LISTING_SECONDS", 0.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.membership.lifecycle.SETTLED_SECONDS", 0.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.lifecycle.SETTLED_SECONDS", 0.0)
     for timeout in ("exchange._CALL_SECONDS", "storage._WAIT_SECONDS"):  # A busy machine may stand still for longer.
         monkeypatch.setattr(f"kvferry.kvstore.daemon.order.{timeout}", 30.0)
     return lambda name, **flags: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB", **flags)
@@ -293,7 +293,7 @@ def test_overwritten_value_does_not_reappear_after_the_log_of_puts_and_deletes_o
     join, connect, open_mooncake, monkeypatch, absent
 ):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
-    monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.service._FLUSH_SECONDS", 60.0)
     here = join("a")
     holder = join("b") if absent == "peer" else here
     with connect(None, holder, local_rank=1, **SMALL) as client, closing(open_mooncake(holder, local_rank=1)) as store:
@@ -319,7 +319,7 @@ def test_overwritten_value_does_not_reappear_after_the_log_of_puts_and_deletes_o
 @pytest.mark.parametrize("is_open", [True, False], ids=["open rank", "closed rank"])
 def test_put_is_saved_synchronously_if_another_rank_may_hold_an_untracked_older_version(join, connect, monkeypatch, is_open):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
-    monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.service._FLUSH_SECONDS", 60.0)
     monkeypatch.setattr("kvferry.kvstore.order.gaps.PutLease.admit", lambda *_: True)
     sidecar = join("a")
     with connect(None, sidecar, local_rank=1, **SMALL) as holder:

@@ -14,8 +14,8 @@ from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.store.events import EvictedBlock, StoredBlock
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.device import EmulatedDevice
+from tests.kvstore.daemon.blocks import growing
 from tests.kvstore.daemon.cluster import cluster_in
-from tests.kvstore.daemon.pools import growing
 from tests.support.daemons import worker_info
 from tests.workers.vllm.store.store_rig import LATENT, SIZE, STORE_BYTES, Engine, wait_for_counts
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from kvferry.keys import block_keys
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.proto.codec import api

@@ -1,0 +1,312 @@
+"""Serves the Erase, ListErases and RemoveValues RPCs.
+
+An erase or removal records a *floor* on all sidecars: a timestamp that invalidates all older data in its scope, such as a tenant.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Collection, Iterable
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from kvferry.common import logs
+from kvferry.control import Empty
+from kvferry.errors import NotFoundError, OverloadedError
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
+from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
+from kvferry.kvstore.daemon.order.exchange import Exchange
+from kvferry.kvstore.daemon.order.peers import Peer
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.order.floors import KEPT, Floor, Scope
+from kvferry.kvstore.order.messages import Erase, Erasure, RecentErase, RemovedValues, RemoveValues
+from kvferry.kvstore.order.stamps import SECOND
+from kvferry.kvstore.value_heads import VALUES_MODEL
+from kvferry.layout import CROSS_LAYER
+from kvferry.proto.codec import rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.types import NodeAddress
+
+audit = logging.getLogger("kvferry.audit")
+
+# How long the RemoveValues RPC waits for a bulk deletion before it tells the client to call again. It must respond before the
+# client's timeout, which would end the client's session with the sidecar.
+_CALL_SECONDS = 3.0
+_OPEN_SECONDS = 3.0
+_DISK_SECONDS = 10.0
+_FLUSH_SECONDS = 2.0
+_RETRY_SECONDS = 0.5
+_POLL_SECONDS = 0.02
+_RESULT_SECONDS = 60.0
+_RECENT_SECONDS = 7 * 24 * 3600
+_MAX_RECENT = 1024
+_SLICE = 256
+_DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Values are deleted from disk in large batches, because each batch syncs the index.
+
+
+class OrderService:
+    """Saves a sidecar's history of puts, deletes and erases, exchanges it with peers, and serves the related RPCs.
+
+    The history, ``order``, is how the sidecar recognizes stale copies of stored data. Use this class only on the event loop.
+    """
+
+    def __init__(
+        self,
+        order: Order,
+        address: NodeAddress,
+        directory: Directory,
+        channels: Channels,
+        socket_dir: Path,
+        disk_dir: Path | None,
+    ) -> None:
+        self._order = order
+        self._name = address.node
+        self._storage = order.storage = Storage(order, socket_dir, disk_dir)
+        self.exchange = order.exchange = Exchange(order, self._storage, directory, channels, address)
+        self._pools: list[CachePool] = []
+        self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
+
+    def add_pool(self, node: CachePool) -> None:
+        self._pools.append(node)
+        if node.disk is not None:
+            self._storage.adopt(node.disk.directories)
+
+    async def run(self) -> None:
+        """Keep writing the log of puts, deletes and erases to disk and syncing it with peer sidecars, until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._storage.run())
+                group.create_task(self.exchange.run())
+        finally:
+            for task in self._removals.values():
+                task.cancel()
+
+    async def wait_until_loaded(self) -> None:
+        """Wait until the sidecar has loaded its saved records of which data was deleted.
+
+        KV pools must not open their disk tiers before then, because the disks may still hold that data.
+        """
+        await self._storage.wait_until_loaded()
+
+    async def flush(self) -> None:
+        """Before shutdown, save the log of which stored data was written, deleted or erased, and send peers what they lack."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_SECONDS):
+                await asyncio.gather(self._save_last(), self.exchange.flush())
+
+    async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
+        """Serve the Erase RPC: start an erase unless the request only polls, and return each tier's progress."""
+        order = self._order
+        scope = request.scope
+        await self.exchange.wait_until_current(for_values=False)
+        if not request.is_poll:
+            known = order.floors.get(scope)
+            if not request.stamp or (known is not None and known.stamp > request.stamp):
+                await self._issue(scope)
+            else:
+                order.add_floor(Floor(scope, request.stamp), max(request.stamp, order.clock.stamp()))
+            tenant = None if scope.tenant is None else f"{scope.tenant:016x}"
+            audit.info("%s", logs.shown(did="erase", tenant_id=tenant, weights=scope.weights or None, by=call.peer))
+            await self._storage.save()
+        if (floor := order.floors.get(scope)) is None:
+            raise NotFoundError("the sidecar has no record of this erase", why="it has restarted", hint="Repeat the erase.")
+        peers = self.exchange.peers.values()
+        present = {peer.name for peer in peers if not peer.error or peer.is_released}
+        absent = sorted({peer.name for peer in peers} - present - {self._name})
+        return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
+
+    async def list_erases(self, _request: Empty, _call: rpc.Call) -> tuple[RecentErase, ...]:
+        now = self._order.clock.stamp()
+        erases = []
+        for floor in sorted(self._order.floors, key=lambda each: -each.stamp):
+            age_seconds = (now - floor.stamp) / SECOND
+            if not floor.scope.marker and not floor.scope.weights and age_seconds < _RECENT_SECONDS:
+                erases.append(RecentErase(floor.scope, age_seconds))
+        return tuple(erases[:_MAX_RECENT])
+
+    async def remove_values(self, request: RemoveValues, _: rpc.Call) -> RemovedValues:
+        """Serve the RemoveValues RPC, which deletes all of one tenant's key-value entries on all nodes.
+
+        Raises OverloadedError if the deletion is still running after a short wait. The client then repeats the call to get the
+        result.
+        """
+        if (task := self._removals.get(request.call_id)) is None:
+            loop = asyncio.get_running_loop()
+            task = self._removals[request.call_id] = asyncio.create_task(self._remove_values(request))
+            task.add_done_callback(lambda _: loop.call_later(_RESULT_SECONDS, self._removals.pop, request.call_id))
+        await asyncio.wait([task], timeout=_CALL_SECONDS)
+        if not task.done() or task.cancelled():
+            raise OverloadedError("the values are still being removed", hint="Retry.")
+        return task.result()
+
+    async def _save_last(self) -> None:
+        order = self._order
+        self._storage.hurry()
+        swept_version = -1
+        version = order.floors.version
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_SECONDS / 2):
+                while any(map(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
+                    await asyncio.sleep(_POLL_SECONDS)
+                if await wait_for_tier(order, "disk", order.floors):
+                    swept_version = version
+        await self._storage.save_last(swept_version)
+
+    async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
+        """Record a request to erase the stored data in ``scope``, such as a tenant's, and send it to all peer sidecars.
+
+        Return an error message if the peers could not be listed, and otherwise an empty string.
+        """
+        exchange = self.exchange
+        listing_error = await exchange.refresh_peers()
+        # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
+        # so its own must be later than every peer's clock.
+        await exchange.send_to(exchange.peers.values())
+        floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
+        self._order.add_floor(floor, floor.stamp)
+        await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
+        return listing_error
+
+    async def _remove_values(self, request: RemoveValues) -> RemovedValues:
+        await self.exchange.wait_until_current(for_values=True)
+        pools = list(filter(_holds_values, self._pools))
+        found = await asyncio.gather(*(_list_values(pool, request.marker) for pool in pools))
+        listing_error = await self._issue(Scope(marker=request.marker), request.kept)
+        problems = []
+        if why := await self._storage.save():
+            problems.append(f"the removal may not outlast a power failure ({why})")
+        failures = await asyncio.gather(*map(_remove_dead, pools, found))
+        problems += (f"a disk still has their bytes ({why})" for why in failures if why)
+        problems += await self._wait_for_peers(listing_error)
+        num_removed = await in_own_thread(partial(_count_distinct, found, request.kept))
+        return RemovedValues(num_removed, tuple(problems))
+
+    async def _wait_for_peers(self, listing_error: str) -> list[str]:
+        """Resend a client's ``remove_all``, which deletes a tenant's key-value entries, to the sidecars that have missed it.
+
+        Retries last slightly longer than the TTL of a registration in the cluster directory. A crashed sidecar's registration
+        expires in that time, so it does not count as a failure.
+
+        Return an error message for each sidecar that still lacks the deletion, and one if the directory cannot list the sidecars.
+        """
+        exchange = self.exchange
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + TTL_SECONDS + 1.0
+        version = self._order.floors.version
+        while True:
+            left = [peer for peer in exchange.peers.values() if peer.sent.floors_version < version and _may_have_values(peer)]
+            if (not listing_error and all(peer.is_released for peer in left)) or loop.time() > deadline:
+                break
+            await exchange.send_to(left)
+            if listing_error or any(peer.error for peer in left):
+                await asyncio.sleep(_RETRY_SECONDS)
+                listing_error = await exchange.refresh_peers()
+        problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
+        for peer in left:
+            state = "runs an earlier release" if peer.is_released else "does not respond"
+            problems.append(f"the sidecar {peer.name} {state}, and may still serve its copies to its own clients")
+        return problems
+
+
+def _may_have_values(peer: Peer) -> bool:
+    """Return whether a peer may have a pool for byte strings that clients store (values), as opposed to KV blocks.
+
+    The cluster's directory shows what a pool holds only while a worker is attached to it. A storage pool without a worker is
+    therefore assumed to hold values.
+    """
+    return any(
+        info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
+    )
+
+
+def _is_disk_behind(node: CachePool) -> bool:
+    """Return whether a healthy disk tier has yet to drop the values that recent puts and deletes have made stale.
+
+    The sidecar logs puts and deletes in ring buffers, which the disk tier processes in the background. If an entry is overwritten
+    before that, the sidecar can no longer tell which values on disk are stale.
+    """
+    store = node.store_or_none
+    if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
+        return False
+    return node.gate.update_disk_gaps(store).applied < node.order.last_recorded
+
+
+def _holds_values(node: CachePool) -> bool:
+    store = node.store_or_none
+    return store is not None and store.fingerprint.model.startswith(VALUES_MODEL)
+
+
+async def _list_values(node: CachePool, marker: bytes) -> bytearray:
+    """Return the concatenated keys of the key-value entries that one tenant has stored in a pool.
+
+    This searches the pool's memory, and its disk tier if that is in service. ``marker`` is the tenant's tag, which each of those
+    keys contains.
+    """
+    if node.disk is not None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_OPEN_SECONDS):
+                await node.disk.find_format_dirs()
+    heads = bytearray()
+    if (store := node.store_or_none) is not None:
+        catalog = Catalog(store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
+        async for batch in catalog.scan_heads(marker):
+            heads += b"".join(batch)
+    return heads
+
+
+async def _remove_dead(node: CachePool, heads: bytearray) -> str:
+    """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
+
+    ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
+    the removal from disk failed.
+    """
+    async for keys in _split(heads):
+        if dead := list(filter(node.is_dead, keys)):
+            node.discard(dead)
+    disk = node.disk
+    store = node.store_or_none
+    if disk is None or store is None:
+        return ""
+
+    def is_dead_on_disk(head: BlockKey) -> bool:
+        record = index.get(head) if (index := disk.index()) is not None else None
+        return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
+
+    # Call the disk tier at least once, even with no keys to delete, because that call is what reveals a failed drive.
+    for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):
+        dead = []
+        async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
+            dead += filter(is_dead_on_disk, keys)
+        num_removed = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_DISK_SECONDS):
+                num_removed = await disk.delete(dead)
+        if num_removed is None:
+            return disk.describe_failure() or "it is opening or slow"
+    return ""
+
+
+async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
+    """Yield concatenated keys in short batches, and let the event loop run in between."""
+    for start in range(0, len(keys), _SLICE * KEY_BYTES):
+        batch = bytes(keys[start : start + _SLICE * KEY_BYTES])
+        yield [BlockKey(batch[at : at + KEY_BYTES]) for at in range(0, len(batch), KEY_BYTES)]
+        await asyncio.sleep(0)
+
+
+def _count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
+    """Count the distinct block keys in the buffers ``found``, excluding those in ``kept``.
+
+    Only the first eight bytes of each key are compared, which is enough to tell keys apart.
+    """
+    return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))
