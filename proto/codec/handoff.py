@@ -33,6 +33,7 @@ CallPeer: TypeAlias = Callable[[str, rpc.Rpc[Any, Any], Any, float], Awaitable[A
 
 _DEFAULT_SECONDS = 30.0
 _MAX_POOLS = 1024
+_MAX_POOL_BYTES = 1 << 16
 _MIN_SHARED_BLOCKS = 64
 _MAX_GRANT_NAME = 2048  # Escapes may have lengthened it.
 _WHERE = Where(stage=Stage.HANDOFF)
@@ -68,15 +69,20 @@ def encode_pool(ticket: Ticket) -> bytes:
 
 def decode_ticket(call: Call) -> Ticket | None:
     """Undo :func:`encode_pool`. Raises ProtocolError if a number would not fit its unsigned field in the RPCs."""
-    if (grant := call.grant) is None:
-        return None
-    known = _decode_pool(call.pool)
+    return None if call.grant is None else join_ticket(call.grant, call.pool, call.request.pieces)
+
+
+def join_ticket(grant: Grant, pool: bytes, pieces: Sequence[Piece] = ()) -> Ticket:
+    """Return the ticket of a peer's grant in its encoded ``pool``. Raises ProtocolError if it or a piece is invalid."""
+    if len(pool) > _MAX_POOL_BYTES:
+        raise ProtocolError("a hand-off request has an invalid ticket", where=_WHERE, why="it is too long")
+    known = _decode_pool(pool)
     try:
         numbers = array("I", (grant.epoch, grant.tokens, grant.cached_tokens, grant.checksum_every))
         # The ranks of a request usually share the result of to_array(), which pays off only for a long table.
         if len(grant.blocks) < _MIN_SHARED_BLOCKS or to_array(grant.blocks, known.layout.blocks) is None:
             numbers.extend(grant.blocks)
-        for piece in call.request.pieces:
+        for piece in pieces:
             numbers.extend(_unpack_piece(piece))
         is_valid = grant.grant >= 0 and len(grant.request) <= _MAX_GRANT_NAME
     except OverflowError:

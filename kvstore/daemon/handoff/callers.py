@@ -10,11 +10,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
+from typing import NoReturn
 
 from msgspec.structs import replace
 
 from kvferry import security
 from kvferry.errors import KvferryError, ProtocolError, Reason
+from kvferry.kvstore.daemon.handoff.pulls import SERVES_PULLS, PullCall, ServedPulls, ServePull
 from kvferry.node import Refusal
 from kvferry.proto.codec.handoff import decode_ticket
 from kvferry.transfer.exchange.channel import Channel, Watchdog
@@ -32,15 +34,19 @@ log = logging.getLogger(__name__)
 
 _MAX_CALLERS = 1024
 
+_FromPeer = Call | PullCall | Cancel | Ping
+
 
 class Callers:
     """Accepts the connections on which other sidecars request KV, and passes each request to ``submit``.
 
-    ``target`` is the service name by which they address this listener on the data port. Event loop only.
+    ``target`` is the service name by which they address this listener on the data port. ``serve_pull`` serves their
+    pulls of cached blocks. Event loop only.
     """
 
-    def __init__(self, target: str, submit: Submit) -> None:
-        self.target = target
+    def __init__(self, target: str, submit: Submit, serve_pull: ServePull | None = None) -> None:
+        self.target = target + SERVES_PULLS if serve_pull else target
+        self._serve_pull = serve_pull or _refuse_pull
         self._submit = submit
         self._callers: set[_Caller] = set()
         self._handshakes: dict[socket.socket, asyncio.Task[None]] = {}
@@ -70,7 +76,7 @@ class Callers:
             count_refusal(error.reason if isinstance(error, KvferryError) else Refusal.INCOMPLETE)
             sock.close()
         else:
-            self._callers.add(_Caller(sock, cipher, self._submit, self._callers.discard))
+            self._callers.add(_Caller(sock, cipher, self._submit, self._serve_pull, self._callers.discard))
         finally:
             del self._handshakes[sock]
 
@@ -92,30 +98,37 @@ class Callers:
 class _Caller:
     """The hand-off channel from one peer sidecar. Closing it cancels that peer's requests and unfinished hand-offs."""
 
-    def __init__(self, sock: socket.socket, cipher: Cipher | None, submit: Submit, forget: Callable[[_Caller], None]) -> None:
+    def __init__(
+        self, sock: socket.socket, cipher: Cipher | None, submit: Submit, serve_pull: ServePull, forget: Callable[[_Caller], None]
+    ) -> None:
         self._submit = submit
         self._forget = forget
         # Maps the ID of each call in flight to its request and the function that cancels it, once it has started.
         self._calls: dict[int, tuple[Request, list[Callable[[], object]]]] = {}
         self._unfinished = Unfinished[list[Callable[[], object]]]()
         self._lock = threading.Lock()
-        self._channel = Channel(sock, Call | Cancel | Ping, self._receive, self.close, cipher)
+        self._channel = Channel(sock, _FromPeer, self._receive, self.close, cipher)
+        self._pulls = ServedPulls(serve_pull, self._channel.send)
         self._channel.send([Ping()])
         Watchdog(self._channel)
 
     def close(self) -> None:
         self._channel.close()
         self._forget(self)
+        self._pulls.close()
         for number in list(self._calls):
             self._cancel(number)
         for cancel in chain.from_iterable(self._unfinished.list_values()):
             cancel()
 
-    def _receive(self, messages: Sequence[Call | Cancel | Ping]) -> None:
+    def _receive(self, messages: Sequence[_FromPeer]) -> None:
         cohorts: dict[RequestId, set[int]] = {}
         for message in messages:
             if isinstance(message, Cancel):
                 self._cancel(message.id)
+                self._pulls.cancel(message.id)
+            elif isinstance(message, PullCall):
+                self._pulls.start(message)
             elif isinstance(message, Call):
                 if message.id in self._calls:
                     raise ProtocolError(f"call {message.id} is already in flight")
@@ -152,6 +165,10 @@ class _Caller:
             self._unfinished.forget(request)
             for cancel in cancels:
                 cancel()
+
+
+def _refuse_pull(*_: object) -> NoReturn:
+    raise ProtocolError("this sidecar serves no pulls")
 
 
 def _is_sent_at_once(call: Call) -> bool:

@@ -1,4 +1,4 @@
-"""Sends the local ranks' requests for KV to other sidecars.
+"""Sends the local ranks' requests for KV, and the pools' pulls of cached blocks, to other sidecars.
 
 Each peer gets one persistent control connection, its *channel*. If that cannot be opened, the requests go by gRPC.
 """
@@ -6,6 +6,7 @@ Each peer gets one persistent control connection, its *channel*. If that cannot 
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import math
 import socket
@@ -22,6 +23,7 @@ from kvferry.common import logs
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Ticket
+from kvferry.kvstore.daemon.handoff.pulls import MAX_KEYS, SERVES_PULLS, PullAnswer, PullCall, StorePull
 from kvferry.kvstore.daemon.threads import in_setup_thread
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -45,6 +47,8 @@ _RELEASED_SECONDS = 60.0
 _IDLE_SECONDS = 600.0
 # How long a rank's first request waits for those of the engine's other ranks, so that one write carries them all.
 _GATHER_SECONDS = 0.002
+# How long a pull waits for a channel to open. An unreachable data port takes seconds to fail, and a pull does not need it.
+_OPENING_SECONDS = 0.1
 
 
 class _Peer:
@@ -52,6 +56,10 @@ class _Peer:
         self.address = address
         self._on_stall = on_stall
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
+        self.pulls: dict[int, asyncio.Future[PullAnswer]] = {}
+        self.serves_pulls = False
+        # Done once the first attempt to open the channel has ended, with its error if the peer did not respond at all.
+        self.tried: asyncio.Future[KvferryError | None] = asyncio.get_running_loop().create_future()
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
         self.watchdog: Watchdog | None = None
@@ -68,6 +76,10 @@ class _Peer:
 
     def fail(self, error: KvferryError) -> None:
         self._on_stall(self, error)
+
+    def end_attempt(self, error: KvferryError | None = None) -> None:
+        if not self.tried.done():
+            self.tried.set_result(error)
 
 
 class Peers:
@@ -109,6 +121,35 @@ class Peers:
         peer.outbox.append(Call(number, request, ticket.grant, encode_pool(ticket)) if ticket else Call(number, request))
         self._unflushed.add(peer)
         return partial(self._loop.call_soon_threadsafe, self._cancel, peer, number)
+
+    async def pull(self, target: str, pull: StorePull, ticket: Ticket | None) -> PullAnswer | None:
+        """Send a pull to the pool at ``HOST:PORT#POOL`` and return its answer, or None if the channel cannot carry the pull.
+
+        Raises KvferryError if the pull fails. Cancellation aborts it.
+        """
+        address, _, route = target.partition("#")
+        if pull.num_keys > MAX_KEYS:
+            return None
+        peer = self._find_or_connect(address)
+        peer.used_at = self._loop.time()
+        if not peer.tried.done():
+            await asyncio.wait({peer.tried}, timeout=_OPENING_SECONDS)
+            if peer.tried.done() and (error := peer.tried.result()) is not None:
+                raise copy.copy(error)
+        if peer.channel is None or not peer.channel.is_open or not peer.serves_pulls:
+            return None
+        number = next(self._numbers)
+        call = PullCall(number, route, pull, ticket.grant, encode_pool(ticket)) if ticket else PullCall(number, route, pull)
+        answered = peer.pulls[number] = self._loop.create_future()
+        peer.channel.send([call])
+        try:
+            answer = await answered
+        finally:
+            if peer.pulls.pop(number, None) is not None:
+                peer.channel.send([Cancel(number)])
+        if answer.error is not None:
+            raise copy.copy(answer.error)
+        return answer
 
     def keep_channel(self, address: str) -> None:
         """Open the connection for hand-off requests to a peer ahead of use, or restart its idle timeout if it is open."""
@@ -181,7 +222,7 @@ class Peers:
             self._unflushed.add(peer)
             self._flush(False)
 
-    def _receive(self, peer: _Peer, messages: Sequence[Answer | Ping]) -> None:
+    def _receive(self, peer: _Peer, messages: Sequence[Answer | PullAnswer | Ping]) -> None:
         for message in messages:
             if isinstance(message, Answer) and (pending := peer.calls.get(message.id)) is not None:
                 request, _, reply = pending
@@ -192,12 +233,15 @@ class Peers:
                     # for the arrival of its KV.
                     raise ProtocolError("the peer answered a request with a promise")
                 reply(message)
+            elif isinstance(message, PullAnswer):
+                _end_pull(peer, message.id, message)
 
     async def _run(self, peer: _Peer) -> None:
         """Keep trying to open the hand-off channel to a peer, and use RPCs meanwhile. Stop once the peer is no longer used."""
         try:
             while not await self._connect(peer):
                 self._use_rpcs(peer)
+                peer.end_attempt()
                 peer.needs_channel.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_RELEASED_SECONDS):
@@ -237,13 +281,18 @@ class Peers:
                 log.warning("hand-offs are slower because the peer's data port is unreachable from here: %s", fields)
             return False
         peer.is_released = False
+        peer.serves_pulls = SERVES_PULLS in located.partition("@")[0]
         lose = partial(self._lose, peer, "the connection was closed, or the peer has frozen")
-        peer.channel = Channel(sock, Answer | Ping, partial(self._receive, peer), lose, cipher)
+        peer.channel = Channel(sock, Answer | PullAnswer | Ping, partial(self._receive, peer), lose, cipher)
         self._stalls.watch(data_address, sock, peer)
-        peer.watchdog = Watchdog(peer.channel, lambda: bool(peer.calls) or self._loop.time() < peer.used_at + _IDLE_SECONDS)
+        peer.watchdog = Watchdog(peer.channel, partial(self._is_needed, peer))
+        peer.end_attempt()
         self._unflushed.add(peer)
         self._flush(False)
         return True
+
+    def _is_needed(self, peer: _Peer) -> bool:
+        return bool(peer.calls or peer.pulls) or self._loop.time() < peer.used_at + _IDLE_SECONDS
 
     def _note_data_address(self, address: str, data_address: str) -> None:
         for old in self._data_addresses.keys() - self._peers.keys():
@@ -274,6 +323,14 @@ class Peers:
             self._find_or_connect(peer.address).freeze_error = cause
         for _, _, reply in calls.values():
             reply(Answer(error=cause))
+        peer.end_attempt(cause)
+        for number in list(peer.pulls):
+            _end_pull(peer, number, PullAnswer(error=cause))
+
+
+def _end_pull(peer: _Peer, number: int, answer: PullAnswer) -> None:
+    if (answered := peer.pulls.pop(number, None)) is not None and not answered.done():
+        answered.set_result(answer)
 
 
 def _waits_for_kv(request: Request) -> bool:

@@ -24,6 +24,7 @@ from kvferry.kvstore.daemon.handoff.callers import Callers
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.handoff.peers import Peers
 from kvferry.kvstore.daemon.handoff.plane import HandoffLog
+from kvferry.kvstore.daemon.handoff.pulls import ServePull
 from kvferry.kvstore.daemon.handoff.ranks import RankChannel
 from kvferry.kvstore.daemon.links.ahead import LocalRank
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -169,15 +170,23 @@ class ConnectorService:
         name: The name by which they select this service on that port.
         role: If set, it overrides the prefill or decode role that the ranks report.
         stalls: Tells which peers KV cannot come from.
+        serve_pull: Serves the other sidecars' pulls of cached blocks, which share the hand-offs' connections.
     """
 
     def __init__(
-        self, peers: Channels, data_port: DataPort, name: str, role: Role | None = None, stalls: StallWatch | None = None
+        self,
+        peers: Channels,
+        data_port: DataPort,
+        name: str,
+        role: Role | None = None,
+        stalls: StallWatch | None = None,
+        serve_pull: ServePull | None = None,
     ) -> None:
         self._role = role
         self._peers = Peers(peers, stalls)
+        self.send_pull = self._peers.pull
         self._data_port = data_port
-        self._callers = Callers(name, self._submit)
+        self._callers = Callers(name, self._submit, serve_pull)
         self._outcomes = Outcomes()
         self._log = HandoffLog()
         self._ticker = Ticker()

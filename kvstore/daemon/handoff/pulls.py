@@ -1,0 +1,154 @@
+"""Carries *pulls*, which request blocks from another sidecar's cache, on the channel that also carries hand-off requests.
+
+A sidecar of release 0.7 or earlier closes its channel on a message that it does not know. A sidecar that serves pulls therefore
+says so in the name of its channel, which a peer learns before it connects.
+
+An invalid or failed pull gets an error as its answer, and never closes the channel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvferry.errors import InternalError, KvferryError, ProtocolError
+from kvferry.handoff import Grant, HandoffReport, Ticket
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.proto.codec.handoff import join_ticket
+from kvferry.proto.codec.shared import read_keys, read_name
+from kvferry.transfer.exchange.messages import Message
+
+log = logging.getLogger(__name__)
+
+SERVES_PULLS = "+pulls"
+"""Part of the name of a channel that serves pulls."""
+
+MAX_KEYS = 1 << 14
+"""The maximum number of keys in a message, about 300 KB. A longer pull would delay hand-off requests, and goes by gRPC."""
+
+
+class StorePull(Struct, frozen=True, omit_defaults=True):
+    """Asks a pool what it has of a prefix or of some values, and to send it if a grant comes with the request.
+
+    The pool fills the whole grant, or sends nothing.
+
+    Attributes:
+        seconds: The timeout of the transfer.
+        keys: The blocks to send, in the grant's order. A prefix may go on beyond the grant, to learn how much more the pool has.
+        heads: The first key of each value, if values are wanted. Without ``keys``, the pool chooses those that it has.
+        max_blocks: The limit on the blocks of the values that the pool chooses.
+        is_background: Whether no request waits for the blocks.
+        saved_seconds: The prefill time that each block saves, if known. The pool reads its disk only if that takes less.
+        idle_seconds: How long the reader waits without progress, or 0 if it only has a deadline.
+    """
+
+    seconds: float
+    keys: tuple[BlockKey, ...] = ()
+    namespace: Namespace = NO_NAMESPACE
+    heads: tuple[BlockKey, ...] = ()
+    max_blocks: int = 0
+    is_background: bool = False
+    saved_seconds: float | None = None
+    idle_seconds: float = 0.0
+
+    @property
+    def num_keys(self) -> int:
+        """An upper bound on the keys in this request, and in its answer."""
+        return len(self.keys) + len(self.heads) + self.max_blocks
+
+
+class PullCall(Message, frozen=True, tag=40):
+    """Carries a pull to the pool ``route`` of a sidecar. The other fields are those of a hand-off's ``Call``."""
+
+    id: int
+    route: str
+    pull: StorePull
+    grant: Grant | None = None
+    pool: bytes = b""
+
+
+class PullAnswer(Message, frozen=True, tag=41):
+    """The outcome of a pull.
+
+    Attributes:
+        num_found: How many of the requested leading blocks the pool has.
+        keys: The keys of the values that the pool has chosen, each beginning with its head.
+        report: Set if the pool has filled the grant.
+    """
+
+    num_found: int = 0
+    keys: tuple[BlockKey, ...] = ()
+    report: HandoffReport | None = None
+    error: KvferryError | None = None
+    id: int = 0
+
+
+OnSent: TypeAlias = Callable[[PullAnswer], None]
+"""Receives the answer to a pull as soon as its blocks have arrived, on any thread."""
+ServePull: TypeAlias = Callable[[str, StorePull, Ticket | None, OnSent], Awaitable[PullAnswer]]
+"""Serves a pull from the pool with the given name. Raises KvferryError."""
+
+
+class ServedPulls:
+    """The pulls that one peer has in flight here. ``send`` writes to its channel from any thread. Event loop only."""
+
+    def __init__(self, serve: ServePull, send: Callable[[list[PullAnswer]], None]) -> None:
+        self._serve = serve
+        self._send = send
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def start(self, call: PullCall) -> None:
+        if call.id in self._tasks:
+            self._send([PullAnswer(error=ProtocolError(f"pull {call.id} is already in flight"), id=call.id)])
+            return
+        task = self._tasks[call.id] = asyncio.create_task(self._answer(call))
+        task.add_done_callback(partial(self._tasks.pop, call.id))
+
+    def cancel(self, number: int) -> None:
+        if (task := self._tasks.get(number)) is not None:
+            task.cancel()
+
+    def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def _answer(self, call: PullCall) -> None:
+        is_answered = False
+
+        def reply(answer: PullAnswer) -> None:
+            nonlocal is_answered
+            if not is_answered:
+                is_answered = True
+                self._send([replace(answer, id=call.id)])
+
+        try:
+            _validate(call.pull)
+            ticket = join_ticket(call.grant, call.pool) if call.grant else None
+            reply(await self._serve(call.route, call.pull, ticket, reply))
+        except KvferryError as error:
+            reply(PullAnswer(error=error))
+        except Exception as error:  # The peer waits for an answer, whatever has failed.
+            log.exception("unexpected error while serving a pull")
+            reply(PullAnswer(error=InternalError("the pull has failed", why=repr(error))))
+
+
+def _validate(pull: StorePull) -> None:
+    """Raise ProtocolError unless a peer's pull is within the limits."""
+    if pull.max_blocks < 0 or pull.num_keys > MAX_KEYS or not (pull.keys or pull.heads):
+        raise ProtocolError("the pull is invalid", why=f"it must have 1 to {MAX_KEYS} keys")
+    if not (pull.seconds >= 0 and pull.idle_seconds >= 0):
+        raise ProtocolError("the pull is invalid", why="its timeouts must not be negative")
+    try:
+        read_keys(pull.keys + pull.heads)
+        read_name(pull.namespace)
+    except ValueError as error:
+        raise ProtocolError("the pull is invalid", why=str(error)) from error
