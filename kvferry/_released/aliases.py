@@ -855,6 +855,12 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
     "kvferry.router.request.run": {"Run": 2},
 }
 
+# The same for the sidecar's code that took a whole pool as ``node``.
+_POOL_POSITIONS: dict[str, dict[str, int]] = {
+    "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": 0},
+    "kvferry.kvstore.daemon.tiers.shards.source": {"ShardSource": 0},
+}
+
 
 class AliasFinder(MetaPathFinder):
     """Import hook that resolves old paths, given tables in the format of the three above.
@@ -876,7 +882,7 @@ class AliasFinder(MetaPathFinder):
         """Return the spec for a path that the tables affect, or None to leave it to the standard finders."""
         names = self._names.get(fullname, {})
         members = self._members.get(fullname, {})
-        is_extended = bool(names or members) or fullname in _CLUSTER_POSITIONS
+        is_extended = bool(names or members) or fullname in _CLUSTER_POSITIONS or fullname in _POOL_POSITIONS
         is_parent = fullname in self._parents
         new_name = self._resolve(fullname)
         if new_name is not None:
@@ -950,10 +956,11 @@ class _ExtendingLoader(SourceFileLoader):
             for old, new in members.items():
                 member, _, parameter = old.removesuffix(")").partition("(")
                 setattr(cls, member, _accept_keyword(getattr(cls, member), parameter, new) if parameter else _forward_member(new))
-        for name, position in _CLUSTER_POSITIONS.get(self.name, {}).items():
-            from kvferry._released.whole_cluster import accept_cluster  # It imports inspect, which is slow to load.
+        for parameter, positions in (("cluster", _CLUSTER_POSITIONS), ("node", _POOL_POSITIONS)):
+            for name, position in positions.get(self.name, {}).items():
+                from kvferry._released.whole_cluster import accept_whole  # It imports inspect, which is slow to load.
 
-            accept_cluster(module, name, position)
+                accept_whole(module, name, parameter, position)
 
 
 def _forward_member(path: str) -> property:

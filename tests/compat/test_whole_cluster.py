@@ -1,12 +1,13 @@
-"""Released callers pass a whole ``Cluster`` to code that now takes only some of its attributes."""
+"""Released callers pass a whole ``Cluster`` or pool to code that now takes only some of its attributes."""
 
+# ruff: noqa: F811 - pytest passes the imported fixtures as arguments
 import inspect
 import math
 from importlib import import_module
 
 import pytest
 
-from kvferry._released.aliases import _CLUSTER_POSITIONS
+from kvferry._released.aliases import _CLUSTER_POSITIONS, _POOL_POSITIONS
 from kvferry.clock import ManualClock
 from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
@@ -14,6 +15,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.api.exchange import Admission
 from kvferry.router.fleet.cluster import Cluster
+from tests.kvstore.daemon.small_node import node  # noqa: F401 - a fixture
 
 
 @pytest.fixture
@@ -31,11 +33,19 @@ async def test_cluster_is_accepted_by_position_and_by_keyword(cluster):
         Admission(config)
 
 
-async def test_cluster_has_every_part_that_replaced_it(cluster):
+def find_required_parts(positions):
     required = set()
-    for module, names in _CLUSTER_POSITIONS.items():
+    for module, names in positions.items():
         for name in names:
             target = getattr(import_module(module), name)
             function = inspect.unwrap(target.__init__ if inspect.isclass(target) else target)
             required |= set(inspect.getfullargspec(function).kwonlyargs) - set(function.__kwdefaults__ or ())
-    assert required - set(dir(cluster)) == {"is_predictive"}  # Released callers pass this one.
+    return required
+
+
+async def test_cluster_has_every_part_that_replaced_it(cluster):
+    assert find_required_parts(_CLUSTER_POSITIONS) - set(dir(cluster)) == {"is_predictive"}  # Released callers pass this one.
+
+
+async def test_pool_has_every_part_that_replaced_it(node):
+    assert find_required_parts(_POOL_POSITIONS) <= set(dir(node))

@@ -46,7 +46,7 @@ def open_tiers(
     if config.disk_dir is not None:
         folders, failed = lock_working_folders(disk_dirs or [config.disk_dir], hung)
         first = folders[0] if folders else None
-        disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, folders[1:], failed)
+        disk = DiskTier(arena, first, config.disk_bytes, config.disk_write, folders[1:], failed, state=node.state, gate=node.gate)
         stack.push_async_callback(disk.close)
     if config.object_url:
         bucket = floors.bucket if floors else open_bucket(config.object_url, node.clock)

@@ -76,9 +76,10 @@ class CachePool(BasePool):
         self._deletions = Deletions()
         self._client_salts: tuple[str, ...] = ()
         self._next_salt = ""  # The salt of an SGLang instance's current weights, until it stores a block.
-        self.gate: Gate = Gate(self)
+        self.gate = Gate(self.state, self.order)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
+        self.gate.disk = self.disk
         # The sidecar checks the pools in this list for data that clients have since overwritten or deleted. Join the list last,
         # so that a pool whose disk or object tier fails to open is not left in it.
         self.order.pools.append(self.gate)
@@ -180,10 +181,7 @@ class CachePool(BasePool):
         return self.gate.is_dead(key)
 
     def discard(self, keys: Collection[BlockKey]) -> int:
-        """Evict deleted or erased blocks and their descendants, even if pinned, unless they are in use. Return the count."""
-        store = self.last_generation.store
-        store.ask(lambda pool, _: pool.unpin(keys) if pool.pinned else 0)
-        return store.evict(keys)
+        return self.gate.discard_all(keys)
 
     async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:
         """Remove ``keys`` and their descendants from memory and disk, and return the number of blocks removed.

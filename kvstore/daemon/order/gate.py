@@ -17,8 +17,9 @@ from typing import Protocol
 
 from kvferry.errors import InvalidRequestError, OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
@@ -28,7 +29,7 @@ from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.value_heads import Version, get_marker, read_header, read_version, read_versions, write_stamp, write_stamps
 from kvferry.layout import CROSS_LAYER
-from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.node import NodeInfo
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
 
@@ -67,35 +68,19 @@ class GatedDisk(Protocol):
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int: ...
 
 
-class GatedPool(Protocol):
-    """The cache pool's attributes that are needed to find and discard its replaced, deleted or erased blocks."""
-
-    order: Order
-
-    @property
-    def disk(self) -> GatedDisk | None: ...
-    @property
-    def generation(self) -> PoolGeneration: ...
-    @property
-    def last_generation(self) -> PoolGeneration: ...
-    @property
-    def store_or_none(self) -> Store | None: ...
-    @property
-    def worker(self) -> WorkerInfo: ...
-    def discard(self, keys: Collection[BlockKey]) -> int: ...
-
-
 class Gate:
-    """Keeps a block pool (``node``) from serving data that was replaced, deleted or erased. Use it only on the event loop.
+    """Keeps a block pool from serving data that was replaced, deleted or erased. Use it only on the event loop.
 
     Attributes:
         origin: The ID that marks this pool's entries in the logs of puts and deletes, which all of a sidecar's pools share.
+        disk: The pool's disk tier. The pool sets it after opening that tier, which needs this gate.
     """
 
-    def __init__(self, node: GatedPool) -> None:
-        self._node = node
-        self._order = node.order
-        self.origin = next(node.order.origins)
+    def __init__(self, state: PoolState, order: Order) -> None:
+        self.order = order
+        self.origin = next(order.origins)
+        self.disk: GatedDisk | None = None
+        self._state = state
         self._named_store: Store | None = None
         self._format_name = ""
 
@@ -106,8 +91,8 @@ class Gate:
         The ID is derived from the model, the KV layout and the first directory's path, because each combination has its own
         files.
         """
-        disk = self._node.disk
-        is_open = disk is not None and disk.is_whole and self._named_store is self._node.store_or_none
+        disk = self.disk
+        is_open = disk is not None and disk.is_whole and self._named_store is self._state.store_or_none
         return self._format_name if is_open else ""
 
     def may_have(self, head: BlockKey) -> bool:
@@ -116,24 +101,24 @@ class Gate:
         ``head`` is the key of the entry's first block. A copy in memory counts, because it may still be written to disk. The
         result is False for a pool without a disk.
         """
-        disk = self._node.disk
-        store = self._node.store_or_none
+        disk = self.disk
+        store = self._state.store_or_none
         if disk is None or store is None:
             return False
         return disk.may_have(head) or store.count_prefix((head,)) > 0
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Do :meth:`stamp_puts` for one value, unless the pool has not cached its first block, ``block``."""
-        return self._node.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))
+        return self._state.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))
 
     def stamp_puts(self, heads: Sequence[BlockKey]) -> bool:
         """Timestamp values that a client has just stored, which makes each the latest version of its key.
 
         Return whether the caller must wait for their records to reach a disk (:meth:`save_put`) before it acknowledges the puts.
         """
-        order = self._order
-        store = self._node.generation.store
-        has_disk = self._node.disk is not None
+        order = self.order
+        store = self._state.generation.store
+        has_disk = self.disk is not None
         must_save = False
         stamps = {}
         changes = []
@@ -160,10 +145,10 @@ class Gate:
         If the disk has failed, return at once so that the put can proceed. The entry still goes to the other sidecars, and to a
         log file in this sidecar's socket directory.
         """
-        disk = self._node.disk
+        disk = self.disk
         has_failed = disk is not None and disk.index() is None and disk.describe_failure()
-        if self._order.storage is not None and not has_failed:
-            self._order.lease.is_stuck = bool(await self._order.storage.save())
+        if self.order.storage is not None and not has_failed:
+            self.order.lease.is_stuck = bool(await self.order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
         """Update and return the timestamps before which a client's key-value entry on disk may be stale.
@@ -172,14 +157,14 @@ class Gate:
         background. While the disk is closed or has failed, log records can be overwritten before they are applied. The result has
         the timestamps of the latest put and the latest delete that were lost in this way.
         """
-        disk = self._node.disk
+        disk = self.disk
         if disk is None or store.layout.order != CROSS_LAYER:
             return DiskGaps()
         if store is not self._named_store:
             self._named_store = store
             self._format_name = f"{disk.directories[0]}:{folder_of(store.stored_layout, store.fingerprint)}"
-        gaps = self._order.ensure_disk_gaps(self._format_name)
-        gaps.update(self._order.logs)
+        gaps = self.order.ensure_disk_gaps(self._format_name)
+        gaps.update(self.order.logs)
         return gaps
 
     def may_lend(self, key: BlockKey) -> bool:
@@ -189,27 +174,27 @@ class Gate:
         data is withheld if this pool may have missed that change. The peer might not detect stale data itself, because it
         remembers only a limited number of changes.
         """
-        order = self._order
+        order = self.order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
             return True
         if self.is_dead(key) or may_be_outdated(version, order.puts.missed, order.deletes.missed):
             return False
-        return not may_be_outdated(version, *self.update_disk_gaps(self._node.last_generation.store).fleet)
+        return not may_be_outdated(version, *self.update_disk_gaps(self._state.last_generation.store).fleet)
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Record that a client has deleted the byte strings with the keys ``heads``, so that all sidecars learn of it.
 
         Those with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
         """
-        order = self._order
-        stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
+        order = self.order
+        stored = self._state.last_generation.store.ask(lambda pool, _: pool.stored())
         stamp = order.clock.stamp()
         unpinned = [head for head in heads if (block := stored.get(head)) is None or block.pin is not Pin.HARD]
         order.record(order.deletes, [(head, stamp) for head in unpinned], self.origin)
 
     def require_caught_up(self) -> None:
         """Raise OverloadedError while the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
-        exchange = self._order.exchange
+        exchange = self.order.exchange
         if exchange is not None and exchange.was_frozen:
             raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
@@ -218,7 +203,7 @@ class Gate:
 
         ``key`` is the key of the value's first block. Return None if that block is not in memory or does not start a value.
         """
-        store = self._node.last_generation.store
+        store = self._state.last_generation.store
         if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
             return None
         return read_version(self._get_arena(), store.layout, block)
@@ -228,9 +213,9 @@ class Gate:
 
         The disk stores no names, so a pinned prefix has none after a restart, until a request uses it.
         """
-        disk = self._node.disk
+        disk = self.disk
         index = disk.index() if disk is not None else None
-        if index is None or (block := self._node.last_generation.store.peek(key)) is None or block.namespace:
+        if index is None or (block := self._state.last_generation.store.peek(key)) is None or block.namespace:
             return NO_TENANT
         record = index.get(key)
         return record.tenant if record else NO_TENANT
@@ -244,20 +229,20 @@ class Gate:
         if self.find_unnamed_tenant(first):
             why = "no request has used it since it was restored, so an erase of its tenant would miss the copy"
             raise InvalidRequestError("the prefix cannot be copied yet", why=why, hint="Send a request with this prefix first.")
-        block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
+        block = self._state.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
 
     def is_dead(self, key: BlockKey, namespace: Namespace = NO_NAMESPACE) -> bool:
         """Return whether memory holds a stale block under ``key``: its data has been overwritten, deleted or erased."""
-        order = self._order
-        if order.is_empty or (store := self._node.store_or_none) is None:
+        order = self.order
+        if order.is_empty or (store := self._state.store_or_none) is None:
             return False
         return self._is_stale(store, key, self.read_version(key), namespace)
 
     def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> Iterator[tuple[BlockKey, BlockId]]:
         """Yield each of ``heads`` that is in memory and not dead, with its block. The pool must not change meanwhile."""
-        store = self._node.last_generation.store
+        store = self._state.last_generation.store
         for head, block, _, is_stale, _ in self._check_each(store, heads, namespace):
             if not is_stale:
                 yield head, block
@@ -271,7 +256,7 @@ class Gate:
         if not keys or not self.is_dead(keys[0], namespace):
             return True
         self.discard_first(keys[0], len(keys))
-        return not self._node.last_generation.store.count_prefix(keys[:1])
+        return not self._state.last_generation.store.count_prefix(keys[:1])
 
     def discard_first(self, key: BlockKey, num_wanted: int = 0) -> None:
         """Evict the dead first block of a value or prefix, of which a request wants ``num_wanted`` blocks.
@@ -281,20 +266,26 @@ class Gate:
         if self.read_version(key) is None:
             self.discard((key,), MAX_DISCARDED + num_wanted)
         else:
-            self._node.discard((key,))
+            self.discard_all((key,))
 
     def discard(self, keys: Collection[BlockKey], max_blocks: int = MAX_DISCARDED) -> int:
         """Evict up to ``max_blocks`` of the dead blocks ``keys`` and their descendants, deepest first, and return how many.
 
         A block stays while any descendant awaits its turn, so that it keeps hiding them.
         """
-        deepest = self._node.last_generation.store.ask(lambda pool, _: pool.list_deepest(keys, max_blocks))
-        return self._node.discard(deepest)
+        deepest = self._state.last_generation.store.ask(lambda pool, _: pool.list_deepest(keys, max_blocks))
+        return self.discard_all(deepest)
+
+    def discard_all(self, keys: Collection[BlockKey]) -> int:
+        """Evict deleted or erased blocks and their descendants, even if pinned, unless they are in use. Return the count."""
+        store = self._state.last_generation.store
+        store.ask(lambda pool, _: pool.unpin(keys) if pool.pinned else 0)
+        return store.evict(keys)
 
     def is_erased_since(self, namespace: Namespace, since: float) -> bool:
         """Return whether a namespace was erased after the monotonic time ``since``."""
-        floors = self._order.floors.select(self._node.last_generation.store.weights, hash_tenant(namespace))
-        return any(since <= self._order.erased_at[floor.scope] for floor in floors)
+        floors = self.order.floors.select(self._state.last_generation.store.weights, hash_tenant(namespace))
+        return any(since <= self.order.erased_at[floor.scope] for floor in floors)
 
     async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
         """Before fetching a peer's blocks, synchronize the list of erased tenants and models with it. Return whether that worked.
@@ -302,11 +293,11 @@ class Gate:
         Raises PeerUnavailableError if it failed and data of the tenant ``namespace`` has been erased, because the peer could then
         send erased blocks.
         """
-        exchange = self._order.exchange
+        exchange = self.order.exchange
         if exchange is None or await exchange.prepare_source(source):
             return True
-        weights = self._node.last_generation.store.weights
-        for floor in self._order.floors:
+        weights = self._state.last_generation.store.weights
+        for floor in self.order.floors:
             # If the blocks' tenant (namespace) is unknown, assume that an erase of any tenant covers them. Sidecars of earlier
             # releases do not send the tenant when they migrate or replicate blocks.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
@@ -325,15 +316,14 @@ class Gate:
         An older local version is evicted. Any other differing local version is kept, and then only the first key is returned.
         That transfers nothing, because the pool already has that block.
         """
-        node = self._node
-        store = node.generation.store
+        store = self._state.generation.store
         if not keys:
             return keys
         head = keys[0]
-        self._order.note_put(head, stamp)
-        may_be_value = node.worker.role is Role.STORE and store.layout.order == CROSS_LAYER
-        if may_be_value and node.disk is not None and not store.count_prefix((head,)) and node.disk.may_have(head):
-            await node.disk.bring((head,), 0, namespace)
+        self.order.note_put(head, stamp)
+        may_be_value = self._state.worker.role is Role.STORE and store.layout.order == CROSS_LAYER
+        if may_be_value and self.disk is not None and not store.count_prefix((head,)) and self.disk.may_have(head):
+            await self.disk.bring((head,), 0, namespace)
         if not self.clear(keys, namespace):
             return keys[:1]
         block = store.find((head,))[0]
@@ -348,23 +338,23 @@ class Gate:
         A value is a byte string that a client has stored and may since have replaced or deleted. ``key`` and ``block`` identify
         its first block.
         """
-        if self._node.last_generation.store.find((key,)) == (block,):
+        if self._state.last_generation.store.find((key,)) == (block,):
             self.check_arrivals((key,), NO_NAMESPACE, is_source_current=is_source_current)
 
     def check_arrivals(self, heads: Sequence[BlockKey], namespace: Namespace, *, is_source_current: bool) -> None:
         """Do :meth:`check_arrival` for several values that have just been cached."""
-        store = self._node.last_generation.store
+        store = self._state.last_generation.store
         for key, block, version, is_stale, changed_at in self._check_each(store, heads, namespace):
             if version is None:
                 continue
             if is_stale or self._is_doubtful(key, version, is_source_current=is_source_current):
-                disk = self._node.disk
+                disk = self.disk
                 # The copy from the peer may be stale, so evict it. If the local disk may have its own, possibly valid, copy,
                 # evict only from memory (Removal.NEEDED). Otherwise delete the key from both memory and disk (Removal.ASKED).
                 why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
                 _evict(store, key, why)
             elif version.stamp > changed_at:
-                self._order.note_put(key, version.stamp)
+                self.order.note_put(key, version.stamp)
             elif not version.stamp:
                 # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown.
                 # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
@@ -389,13 +379,13 @@ class Gate:
             return
         stored = [head for head, _, _ in found]
         min_stamp = self._find_safe_stamp(store, stored, namespace)
-        for (head, block, version), changed_at in zip(found, self._order.find_changes(stored), strict=True):
+        for (head, block, version), changed_at in zip(found, self.order.find_changes(stored), strict=True):
             is_suspect = version is None or version.alias is not None or version.stamp < min_stamp or version.stamp < changed_at
             yield head, block, version, is_suspect and self._is_stale(store, head, version, namespace), changed_at
 
     def _find_safe_stamp(self, store: Store, heads: Sequence[BlockKey], namespace: Namespace) -> float:
         """Return the stamp from which on neither a floor nor a forgotten change can make one of these values stale."""
-        order = self._order
+        order = self.order
         stamp = max(order.puts.own_horizon, order.deletes.own_horizon)
         if not order.floors:
             return stamp
@@ -410,7 +400,7 @@ class Gate:
         return stamp
 
     def _is_stale(self, store: Store, key: BlockKey, version: Version | None, namespace: Namespace) -> bool:
-        order = self._order
+        order = self.order
         if version is not None and self._is_replaced(store, key, version):
             return True
         if not order.floors:
@@ -434,7 +424,7 @@ class Gate:
 
     def _must_save(self, head: BlockKey, version: Version, stamp: int) -> bool:
         """Return whether a put that is about to be logged must reach a disk before it is acknowledged."""
-        order = self._order
+        order = self.order
         keys = (head,) if version.alias is None else (head, version.alias)
         replaces = max(map(order.puts.find, keys)) > max(map(order.deletes.find, keys))
         if version.is_immutable:
@@ -451,13 +441,13 @@ class Gate:
 
         The log itself cannot tell whether an old version exists, because it keeps only recent writes.
         """
-        for pool in self._order.pools:
+        for pool in self.order.pools:
             if pool is not self and any(map(pool.may_have, keys)):
                 return True
-        return self._order.may_have_closed_copy()
+        return self.order.may_have_closed_copy()
 
     def _is_replaced(self, store: Store, head: BlockKey, version: Version) -> bool:
-        order = self._order
+        order = self.order
         if version.stamp < order.find_change(head):
             return True
         if version.alias is not None and version.stamp < order.find_change(version.alias):
@@ -470,7 +460,7 @@ class Gate:
 
         It may be if the entry could have been overwritten or deleted since, without this sidecar having a log record of that.
         """
-        order = self._order
+        order = self.order
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
@@ -482,7 +472,7 @@ class Gate:
         storage = order.storage
         if storage is not None and not storage.is_complete and order.clock.to_monotonic(stamp) < storage.started_at:
             return True
-        disk = self._node.disk
+        disk = self.disk
         if disk is None or order.find_change(head):
             return False
         # Check whether the peer's copy of this key may be stale. The logs of recent puts and deletes do not mention the key, so
@@ -492,7 +482,7 @@ class Gate:
         return disk.may_have(head, min_newer_stamp)
 
     def _get_arena(self) -> Bytes:
-        return self._node.last_generation.regions.memory(_ARENA_REGION)
+        return self._state.last_generation.regions.memory(_ARENA_REGION)
 
 
 def _evict(store: Store, key: BlockKey, why: Removal) -> None:

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from kvferry.clock import Clock
 from kvferry.common import logs
@@ -27,12 +27,12 @@ from kvferry.errors import (
 )
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.growth import Growth
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.mappings import Mappings
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
+from kvferry.kvstore.daemon.pools.state import PoolState, WorkerSession
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.incoming import IncomingTransfers
@@ -42,7 +42,6 @@ from kvferry.kvstore.pool.leftovers import Leftovers
 from kvferry.layout import Layout
 from kvferry.node import Holding, NodeInfo, NodeStatus, WorkerInfo
 from kvferry.security import get_credentials
-from kvferry.transfer.engine import Engine
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
 
@@ -59,52 +58,6 @@ _JOIN_SECONDS = 1.0
 _SWEEP_SECONDS = 5.0
 
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
-
-
-@dataclass(slots=True, eq=False)
-class WorkerSession:
-    """The state of one worker from when it attaches to a pool until it detaches.
-
-    ``number`` is the session's sequence number in the pool. The future ``over`` gets an exception when the sidecar ends the
-    session.
-    """
-
-    number: int
-    worker: WorkerInfo
-    bells: DoorbellReader
-    over: asyncio.Future[None]
-    device_engine: Engine | None = None
-    """The transfer engine that sends KV straight from the worker's GPU memory, if the worker has shared it for GPUDirect."""
-    device_grants: DeviceGrants | None = None
-    """Tracks which of the worker's GPU blocks peers may write. It is None unless the worker receives KV by GPUDirect."""
-    device_views: dict[int, tuple[Engine, DeviceGrants]] = field(default_factory=dict)
-    """The sender and the tracker of incoming writes for each separately exported part (view) of the worker's GPU cache.
-
-    A view is a set of KV cache groups. View 0 uses ``device_engine`` and ``device_grants`` instead.
-    """
-    _callbacks: dict[Callable[[], None], None] = field(default_factory=dict)
-
-    def find_device(self, view: int) -> tuple[Engine | None, DeviceGrants | None]:
-        """Return the transfer engine that sends from the worker's GPU memory, and the tracker of peers' writes to it.
-
-        ``view`` selects the memory of one set of KV cache groups. Each result is None unless the worker has shared that memory
-        with the sidecar for that direction.
-        """
-        return self.device_views.get(view, (None, None)) if view else (self.device_engine, self.device_grants)
-
-    def on_end(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` once when the worker detaches, before its incoming transfers fail and its blocks are freed."""
-        self._callbacks[callback] = None
-
-    def close(self) -> None:
-        """Run the callbacks that were registered for the moment when the worker detaches."""
-        for callback in list(self._callbacks):
-            callback()
-
-    def end(self, error: KvferryError) -> None:
-        """End the worker's Attach stream with ``error``, unless it has already ended."""
-        if not self.over.done():
-            self.over.set_exception(error)
 
 
 def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[[DoorbellReader], None]) -> WorkerSession:
@@ -224,7 +177,7 @@ class BasePool:
         self.lookups = Lookups(self.clock)
         self.leftovers = Leftovers()
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
-        self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
+        self.incoming = IncomingTransfers(lambda: self.state.generation.store, self.on_received)
         # A callback that lists the engine's GPU blocks that cannot be reused yet, because a GPU-to-GPU transfer into them has
         # failed.
         self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple
@@ -236,11 +189,7 @@ class BasePool:
         self.lifecycle = Lifecycle()
         self.changed = asyncio.Event()
         self.drained = asyncio.Event()
-        self.session_or_none: WorkerSession | None = None
-        self.last_worker: WorkerInfo | None = None
-        # The pool's blocks for the current model and layout. None before the first worker, and while either changes.
-        self.generation_or_none: PoolGeneration | None = None
-        self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
+        self.state = PoolState(self.address)
         # The future of the background work in progress, which either cleans up after the previous model or grows the pool's
         # memory.
         self._pending: asyncio.Future[None] | None = None
@@ -259,15 +208,10 @@ class BasePool:
         """Return the entry that announces this pool to routers and peers in the cluster's node directory."""
         return self.annotate(NodeInfo(self.address, self.control, self.endpoint, None, not self.lifecycle.takes_work))
 
-    @property
-    def worker_or_none(self) -> WorkerInfo | None:
-        """The attached worker, or None until the pool has been set up for its model and layout."""
-        return self.session_or_none.worker if self.session_or_none and self.generation_or_none else None
-
     def status(self) -> NodeStatus:
         """Return the response to GetStatus. The pool is empty until the first worker attaches."""
-        store = self.store_or_none
-        generation = self.generation_or_none
+        store = self.state.store_or_none
+        generation = self.state.generation_or_none
         if generation is not None:
             generation.receiver.count_refused()
         return NodeStatus(
@@ -278,49 +222,59 @@ class BasePool:
             refusals=self.refusals.counts(),
             namespaces=self.lookups.uses(),
             reload_error=credentials.describe_failure() if (credentials := get_credentials()) else "",
-            engine_managed=self.is_engine_managed and self.session_or_none is not None,
+            engine_managed=self.state.is_engine_managed and self.state.session_or_none is not None,
             rails=generation.regions.rails() if generation else (),
         )
 
     @property
+    def generation_or_none(self) -> PoolGeneration | None:
+        return self.state.generation_or_none
+
+    @property
     def generation(self) -> PoolGeneration:
-        """The pool's state for the attached worker's model and layout. Raises PeerUnavailableError if there is no worker."""
-        if self.generation_or_none is None or self.session_or_none is None:
-            raise self._no_worker_error()
-        return self.generation_or_none
+        return self.state.generation
 
     @property
     def last_generation(self) -> PoolGeneration:
-        """The pool's state for its latest model and layout, whose cached blocks can be read even without a worker.
-
-        Raises PeerUnavailableError if no worker has set the pool up.
-        """
-        if self.generation_or_none is None:
-            raise self._no_worker_error()
-        return self.generation_or_none
+        return self.state.last_generation
 
     @property
     def store_or_none(self) -> Store | None:
-        """The pool's block store, or None before the first worker attaches and while the model or layout changes."""
-        return self.generation_or_none.store if self.generation_or_none is not None else None
+        return self.state.store_or_none
+
+    @property
+    def session_or_none(self) -> WorkerSession | None:
+        return self.state.session_or_none
 
     @property
     def session(self) -> WorkerSession:
-        """The attached worker's session. Raises PeerUnavailableError if there is none."""
-        if (session := self.session_or_none) is None:
-            raise self._no_worker_error()
-        return session
+        return self.state.session
+
+    @property
+    def worker_or_none(self) -> WorkerInfo | None:
+        return self.state.worker_or_none
 
     @property
     def worker(self) -> WorkerInfo:
-        return self.session.worker
+        return self.state.worker
+
+    @property
+    def last_worker(self) -> WorkerInfo | None:
+        return self.state.last_worker
+
+    @property
+    def is_engine_managed(self) -> bool:
+        return self.state.is_engine_managed
+
+    def serves(self, store: Store) -> bool:
+        return self.state.serves(store)
 
     def doorbell(self) -> tuple[int, tuple[int, int]] | None:
         """Return the worker's session number and its doorbell's file descriptors, or None if no worker is attached.
 
         The doorbell is the shared-memory ring in which the worker reports the KV pages that it has written.
         """
-        session = self.session_or_none
+        session = self.state.session_or_none
         if session is None or session.bells.descriptors is None:
             return None
         return session.number, session.bells.descriptors
@@ -328,8 +282,8 @@ class BasePool:
     def require_vacant(self) -> None:
         """Raise OverloadedError if a worker is attached, or PeerUnavailableError if the node is draining."""
         self._require_not_draining(Stage.ATTACH)
-        if self.session_or_none is not None:
-            other = self.worker
+        if self.state.session_or_none is not None:
+            other = self.state.worker
             raise OverloadedError(
                 f"{self.address} already has a worker",
                 where=Where(stage=Stage.ATTACH, peer=str(self.address)),
@@ -355,26 +309,26 @@ class BasePool:
         arranged = _arrange(layout, worker)
         self._num_sessions += 1
         sized = replace(worker, layout=layout)
-        session = self.session_or_none = open_session(self._num_sessions, sized, self.clock, self.start_reader)
+        session = self.state.session_or_none = open_session(self._num_sessions, sized, self.clock, self.start_reader)
         try:
             await self._prepare_generation(layout, arranged, worker)
             # Check again, because a drain may have started while the pool was being set up.
             self._require_not_draining(Stage.ATTACH)
         except BaseException:
-            self.session_or_none = None
+            self.state.session_or_none = None
             self._close_reader(session)
             raise
-        self.last_worker = sized
+        self.state.last_worker = sized
         self.lifecycle.worker_attached()
         log.info("worker attached: %s", logs.shown(role=worker.role.value, target=worker.target, blocks=layout.blocks))
         self.changed.set()
-        return session, Attached(self.address, self.generation.store.layout, self.arena_bytes, session.number)
+        return session, Attached(self.address, self.state.generation.store.layout, self.arena_bytes, session.number)
 
     def detach(self, session: WorkerSession) -> None:
         """End a worker's session: fail its outgoing and incoming transfers, and free its blocks once no peer can access them."""
-        if self.session_or_none is not session:
+        if self.state.session_or_none is not session:
             return
-        self.session_or_none = None
+        self.state.session_or_none = None
         session.close()
         self.lifecycle.worker_left()
         self._close_reader(session)
@@ -382,27 +336,20 @@ class BasePool:
         where = Where(stage=Stage.ATTACH, peer=str(self.address))
         gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the sidecar ended", hint="Retry.")
         self.pushes.worker_left(gone)
-        if self.generation_or_none is not None:
-            self.generation_or_none.store.worker_left(gone)
+        if self.state.generation_or_none is not None:
+            self.state.generation_or_none.store.worker_left(gone)
         self.changed.set()
 
     def require_allocator(self, *, engine: bool) -> None:
         """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
-        if self.session_or_none is not None and self.worker.gives_blocks is not engine:
+        if self.state.session_or_none is not None and self.state.worker.gives_blocks is not engine:
             other = "the sidecar" if engine else "the engine"
             raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
-
-    def serves(self, store: Store) -> bool:
-        """Return whether the sidecar may allocate blocks in ``store``.
-
-        It may not if the pool has replaced ``store``, if no engine worker is attached, or if the worker allocates blocks itself.
-        """
-        return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
     def receive(self, request: Receive) -> Grant:
         """Allow a peer to write the blocks that the engine has allocated for ``request``, and return that grant. Thread-safe."""
         self.require_allocator(engine=True)
-        grant = self.generation.store.receive(request)
+        grant = self.state.generation.store.receive(request)
         self._sweep_within(request.timeout_seconds)
         return grant
 
@@ -416,39 +363,31 @@ class BasePool:
             # may not see a deadline that is added while it runs, so set ``_next_sweep`` to infinity meanwhile, which makes every
             # new deadline wake the task again.
             self._next_sweep = math.inf
-            seconds = store.expire(self.pushes.owners()) if (store := self.store_or_none) else None
+            seconds = store.expire(self.pushes.owners()) if (store := self.state.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)
             self._next_sweep = self.clock.now() + seconds
             await wait_for_event(self._new_deadline, seconds)
 
     async def close(self) -> None:
         """Close the pool's block store and links, and join the threads that read workers' reports of written pages."""
-        if self.generation_or_none is not None:
-            await asyncio.to_thread(self.generation_or_none.close)
+        if self.state.generation_or_none is not None:
+            await asyncio.to_thread(self.state.generation_or_none.close)
         # Wait for aborted outgoing transfers to stop reading the pool's memory. The wait may time out on a transfer that is still
         # connecting to its peer. That is safe, because such a transfer will never start to read.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
         self.pushes.close()
-        if self.session_or_none is not None:
-            self._close_reader(self.session_or_none)
+        if self.state.session_or_none is not None:
+            self._close_reader(self.state.session_or_none)
         for reader in self._closed_readers:
             await asyncio.to_thread(reader.join, _JOIN_SECONDS)
-        self.generation_or_none = None
+        self.state.generation_or_none = None
 
     def _sweep_within(self, seconds: float) -> None:
         """Wake the task that expires transfers and leases, unless it will run within ``seconds`` anyway. Thread-safe."""
         if self.clock.now() + seconds < self._next_sweep:
             self._loop.call_soon_threadsafe(self._new_deadline.set)
-
-    def _no_worker_error(self) -> PeerUnavailableError:
-        return PeerUnavailableError(
-            "no worker is attached",
-            where=Where(peer=str(self.address)),
-            why="the worker has detached" if self.generation_or_none is not None else "none has attached yet",
-            hint="Retry elsewhere.",
-        )
 
     def _require_not_draining(self, stage: Stage) -> None:
         if not self.lifecycle.takes_work:
@@ -464,8 +403,8 @@ class BasePool:
         self._closed_readers = [reader for reader in (*self._closed_readers, session.bells) if not reader.join(0.0)]
 
     async def _prepare_generation(self, layout: Layout, arranged: Layout, worker: WorkerInfo) -> None:
-        is_reusable = not self.is_engine_managed and not worker.gives_blocks
-        if (previous := self.generation_or_none) is not None:
+        is_reusable = not self.state.is_engine_managed and not worker.gives_blocks
+        if (previous := self.state.generation_or_none) is not None:
             if is_reusable and previous.serves(layout, worker.fingerprint) and supports_order(worker, previous.store.layout):
                 return
             gets_new_arena = self.grow is not None and layout.pool_bytes > self.arena_bytes
@@ -475,9 +414,9 @@ class BasePool:
                 hint = "Resume or kill that process."
                 raise PeerUnavailableError("the block pool cannot change its format", where=where, why=why, hint=hint)
             num_touched = previous.store.ask(lambda pool, _: pool.num_touched)
-            self.leftovers.add(previous.store.layout.blocks if self.is_engine_managed else num_touched)
+            self.leftovers.add(previous.store.layout.blocks if self.state.is_engine_managed else num_touched)
             self._pending = in_own_thread(previous.close)
-            self.generation_or_none = None
+            self.state.generation_or_none = None
         await self._finish_pending()
         move = self.place(worker.pci_address) if worker.gives_blocks else None
         if (grow := move or self.grow) and (move or layout.pool_bytes > self.arena_bytes or self._may_lack_arena):
@@ -492,13 +431,13 @@ class BasePool:
         if self.growth is not None:
             self._pending = asyncio.ensure_future(self.growth.prepare(arranged))
             await self._finish_pending()
-        self.generation_or_none = self.new_generation(arranged, worker.fingerprint, self.incoming.notify)
+        self.state.generation_or_none = self.new_generation(arranged, worker.fingerprint, self.incoming.notify)
         if self.growth is not None:
-            self.growth.serve(self.generation_or_none.store)
-        self.generation_or_none.store.stored_layout = layout
+            self.growth.serve(self.state.generation_or_none.store)
+        self.state.generation_or_none.store.stored_layout = layout
         self.leftovers.change_layout(arranged)
-        self.is_engine_managed = worker.gives_blocks
-        self.lookups.serve(self.generation_or_none.store)
+        self.state.is_engine_managed = worker.gives_blocks
+        self.lookups.serve(self.state.generation_or_none.store)
 
     async def _finish_pending(self) -> None:
         """Wait for the thread that closes the old block store or grows the memory.

@@ -27,10 +27,11 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.slots import ProgressCallback, ignore_progress
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_while_advancing
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
 from kvferry.kvstore.daemon.tiers.disk_floors import DiskFloors
-from kvferry.kvstore.daemon.tiers.disk_owner import DiskOwner
 from kvferry.kvstore.daemon.tiers.disk_queue import Operation, OperationQueue, RunningOperations, abandon, reap
 from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
 from kvferry.kvstore.daemon.tiers.disk_setup import create_index, open_files
@@ -92,15 +93,18 @@ class DiskTier:
 
     def __init__(
         self,
-        node: DiskOwner,
         arena: Bytes,
         folder: DiskFolder | None,
         nbytes: int,
         write: DiskWrite = DiskWrite.THROUGH,
         more_folders: Sequence[DiskFolder] = (),
         failed: Mapping[Path, str] = MappingProxyType({}),
+        *,
+        state: PoolState,
+        gate: Gate,
     ) -> None:
-        self._node = node
+        self._state = state
+        self._gate = gate
         self._arena = arena
         self._drives = Drives([folder, *more_folders] if folder else [], failed)
         self.directories = self._drives.directories
@@ -132,7 +136,7 @@ class DiskTier:
         # Why the disk tier has failed, or "". After the files are reopened, it is cleared only once a write has succeeded or no
         # work is left.
         self._failure = ""
-        self._eraser = Eraser("disk", node.order, self._sweep, self.describe_failure)
+        self._eraser = Eraser("disk", gate.order, self._sweep, self.describe_failure)
 
     def describe_failure(self) -> str:
         """Return why the tier or a part of it is out of service, or "" if it works."""
@@ -159,7 +163,7 @@ class DiskTier:
 
         Return None if the pool has no block store, as before the first engine worker has attached.
         """
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         return store if self._blocks is None or self._is_disabled or store is not self._store else self._blocks.stored
 
     def index(self) -> DiskIndex | None:
@@ -200,7 +204,7 @@ class DiskTier:
 
         The setting lasts until the pool's model or layout changes.
         """
-        if self._kept_in is not (store := self._node.store_or_none):
+        if self._kept_in is not (store := self._state.store_or_none):
             self._kept = {}
             self._kept_in = store
         for key in keys:
@@ -254,22 +258,22 @@ class DiskTier:
         except OSError as error:
             raise PeerUnavailableError(
                 "the value cannot be stored while a failed drive may have an earlier one",
-                where=Where(peer=str(self._node.address)),
+                where=Where(peer=str(self._state.address)),
                 why=f"{directory}: {error.strerror or error}",
                 hint="Retry once the drive is repaired.",
             ) from error
 
     def can_restore_soon(self, key: BlockKey) -> bool:
         """Return whether the block ``key`` is on a responsive disk, or might be because the disk's index is still loading."""
-        if (index := self.index()) is not None and self._store is self._node.store_or_none:
+        if (index := self.index()) is not None and self._store is self._state.store_or_none:
             return key in index and not self._is_stalled
-        if (loading := self._loading) and loading.store is self._node.store_or_none and loading.state is IndexState.LINKING:
+        if (loading := self._loading) and loading.store is self._state.store_or_none and loading.state is IndexState.LINKING:
             return key in loading.index and not self._is_stalled
         return not self._failure and not self._drives.is_only_drive_hung and self._measure_opening() < _MAX_OPEN_SECONDS
 
     async def flush(self) -> None:
         """Wait until the pool's blocks are on disk, whatever the write policy, or until the disk has failed."""
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         if store is not None and store.ask(lambda pool, _: len(pool.stored())) and not (self._is_disabled and self._failure):
             self._is_flushing = True
             self._is_idle.clear()
@@ -287,11 +291,11 @@ class DiskTier:
             PeerUnavailableError: The disk stalled or failed, so it may serve the prefix again when it recovers.
         """
         if self._is_disabled or self._is_stalled:
-            self._node.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
+            self._state.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
         elif (num_evicted := await self._remove(lambda blocks: blocks.evict(digits))) is not None:
             return num_evicted
         why = self.describe_failure() or "the sidecar is stopping"
-        where = Where(peer=str(self._node.address))
+        where = Where(peer=str(self._state.address))
         raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
@@ -300,7 +304,7 @@ class DiskTier:
         Return how many of its leading blocks are in memory afterwards.
         """
         self._numbers += 1
-        store = self._node.generation.store
+        store = self._state.generation.store
         owner = OwnerId(f"disk-{self._numbers}/restoring")
         try:
             return await self.bring_for(owner, keys, stored, ignore_progress, namespace)
@@ -319,7 +323,7 @@ class DiskTier:
             stored: The number of leading blocks that are already in memory.
             came: A progress callback, called at the start and after each batch of blocks.
         """
-        is_open = self._store is self._node.store_or_none
+        is_open = self._store is self._state.store_or_none
         is_absent = is_open and self._blocks and keys[stored] not in self._blocks.index
         if (self._is_disabled and self._loading is None) or self._is_stalled or is_absent:
             return stored
@@ -329,9 +333,9 @@ class DiskTier:
         async def restore(blocks: DiskBlocks) -> int:
             nonlocal is_final
             # Restore nothing if the worker has detached, or if the pool's memory now belongs to another model or layout.
-            if not self._node.serves(blocks.store):
+            if not self._state.serves(blocks.store):
                 return stored
-            self._node.session.on_end(self._abort_restores)
+            self._state.session.on_end(self._abort_restores)
             is_final = blocks.state is not IndexState.READING
             return await blocks.restore(keys, stored, owner, came, namespace)
 
@@ -343,7 +347,7 @@ class DiskTier:
                 await self._blocks.catch_up()  # The restore would otherwise apply a burst of evictions without a pause.
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
-                self._node.last_generation.store.release(owner, wanted=True)
+                self._state.last_generation.store.release(owner, wanted=True)
                 # The read from disk stopped at a block whose index entry may not be loaded yet, so wait for that entry and retry.
                 # If the read stops at the same block again, wait for the whole index. That block is either corrupt, or cannot be
                 # served while the rest of the index might hold a newer version of it.
@@ -424,7 +428,7 @@ class DiskTier:
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
-            floors = DiskFloors(self._node, blocks.store, self._eraser)
+            floors = DiskFloors(self._state, self._gate, blocks.store, self._eraser)
             sweep = OpenSweep(blocks, floors, self._files, self._drives.by_directory, self._threads, cutoffs)
             self._eraser.record(await sweep.run())
             return 0
@@ -438,11 +442,11 @@ class DiskTier:
         # If a client has deleted all its values (remove_all), wait for them to leave memory before erasing them from disk. A
         # value that is still in memory keeps its disk space, and could be written to disk again.
         removals = [floor for floor in cutoffs if floor.scope.marker]
-        await wait_while_advancing(self._node.order, "memory", removals, _EVICTION_SECONDS)
+        await wait_while_advancing(self._gate.order, "memory", removals, _EVICTION_SECONDS)
         is_swept = False
         while not is_swept:
             async with self._opening:
-                stays_closed = self._is_disabled or self._node.store_or_none is None or self._node.is_engine_managed
+                stays_closed = self._is_disabled or self._state.store_or_none is None or self._state.is_engine_managed
                 if stays_closed and self.index() is None:
                     self._eraser.record(await in_own_thread(partial(sweep_closed, self._drives.usable)))
                     break
@@ -451,7 +455,7 @@ class DiskTier:
             raise OSError(f"the disk has failed {why}")
 
     def _get_roots(self) -> DiskRoots:
-        store = self._node.last_generation.store
+        store = self._state.last_generation.store
         if self._roots is None or self._roots.store is not store:
             self._roots = DiskRoots(store, self._drives.by_directory)
         return self._roots
@@ -493,7 +497,7 @@ class DiskTier:
                 self._wakeup.clear()
                 reap(running)
                 self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
-                if not step.done() and self._node.store_or_none is blocks.store:
+                if not step.done() and self._state.store_or_none is blocks.store:
                     self._queue.start_while_loading(blocks, running)
                 if running or not step.done():
                     await wait_for_event(self._wakeup, _POLL_SECONDS)
@@ -511,7 +515,7 @@ class DiskTier:
         background: RunningOperations = {}
         writers: dict[asyncio.Task[None], Operation | None] = {}
         try:
-            while (store := self._node.store_or_none) in (None, self._store):
+            while (store := self._state.store_or_none) in (None, self._store):
                 self._wakeup.clear()
                 reap(running)
                 reap(background)
@@ -555,7 +559,7 @@ class DiskTier:
         self._blocks = None
         self._store = None
         while True:
-            if (store := self._node.store_or_none) is None or self._node.is_engine_managed:
+            if (store := self._state.store_or_none) is None or self._state.is_engine_managed:
                 self._queue.drop_all()
                 self._wakeup.clear()
                 await wait_for_event(self._wakeup, _POLL_SECONDS)
@@ -566,17 +570,17 @@ class DiskTier:
                 # Wait for pending I/O, because it uses descriptors that are about to be closed.
                 await in_own_thread(lambda: self._threads.is_quiet(None))
                 files, blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
-                if (storage := self._node.order.storage) is not None:
+                if (storage := self._gate.order.storage) is not None:
                     await storage.reopen(files.directories)
-                self._node.gate.update_disk_gaps(store)
+                self._gate.update_disk_gaps(store)
                 await self._load(files, blocks)
-            if store is self._node.store_or_none and blocks.state is IndexState.OPEN:
+            if store is self._state.store_or_none and blocks.state is IndexState.OPEN:
                 self._blocks = blocks
                 self._store = store
                 self._is_disabled = False
                 self._opening_since = None
                 self._get_roots().follow(files, blocks)
-                self._node.order.clock.observe(blocks.index.last_turn)
+                self._gate.order.clock.observe(blocks.index.last_turn)
                 self._eraser.repeat()
                 for count, key in enumerate(list(self._kept), 1):
                     if self._kept_in is store:
@@ -593,7 +597,7 @@ class DiskTier:
 
         def check_wanted() -> bool:
             nonlocal is_wanted
-            is_wanted &= self._loading is blocks and self._node.store_or_none is blocks.store
+            is_wanted &= self._loading is blocks and self._state.store_or_none is blocks.store
             return is_wanted
 
         try:
@@ -622,15 +626,15 @@ class DiskTier:
         index = create_index(store, files.slots)
 
         def has_arena() -> bool:
-            return self._node.store_or_none is store
+            return self._state.store_or_none is store
 
-        floors = DiskFloors(self._node, store, self._eraser)
+        floors = DiskFloors(self._state, self._gate, store, self._eraser)
         blocks = DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads, floors)
         return files, blocks
 
     def _check(self, directory: Path) -> None:
         """Test whether a failed disk directory works again, and raise OSError if not. The caller must have locked it."""
-        if (store := self._node.store_or_none) is not None:
+        if (store := self._state.store_or_none) is not None:
             with contextlib.closing(open_files(store, self._drives, [directory], self._nbytes)) as files:
                 files.check()
 

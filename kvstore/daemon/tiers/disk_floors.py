@@ -11,8 +11,8 @@ import numpy as np
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
-from kvferry.kvstore.daemon.order.gate import find_certain_time, hash_tenant
-from kvferry.kvstore.daemon.tiers.disk_owner import DiskOwner
+from kvferry.kvstore.daemon.order.gate import Gate, find_certain_time, hash_tenant
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.dead_records import select_erased
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
@@ -31,12 +31,13 @@ class DiskFloors:
         stamp: Returns a new timestamp from the clock that all sidecars keep synchronized.
     """
 
-    def __init__(self, node: DiskOwner, store: Store, eraser: Eraser) -> None:
-        self.stamp = node.order.clock.stamp
-        self._node = node
+    def __init__(self, state: PoolState, gate: Gate, store: Store, eraser: Eraser) -> None:
+        self.stamp = gate.order.clock.stamp
+        self._state = state
+        self._gate = gate
         self._store = store
         self._eraser = eraser
-        self._floors = node.order.floors
+        self._floors = gate.order.floors
         # A value (a byte string that a client has stored) can span many blocks, but only the first has the timestamp that shows
         # whether it was erased. This maps the most recently checked block to that first block, so that checking the next block
         # need not search for it again.
@@ -62,9 +63,9 @@ class DiskFloors:
         return len(records)
 
     def is_dead_in_memory(self, key: BlockKey) -> bool:
-        if self._node.is_dead(key):
+        if self._gate.is_dead(key):
             return True
-        return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
+        return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._gate.is_dead(self._find_head(key))
 
     def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
         """Return the timestamp to store on disk with the first block of a ``put_value`` entry, or 0 for any other block.
@@ -72,7 +73,7 @@ class DiskFloors:
         A delete or erase applies only to data older than itself. So this is the time of the client's put, and not of the later
         disk write. Otherwise the entry would survive a delete that was issued between the two but arrived late.
         """
-        version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
+        version = self._gate.read_version(key) if self._state.store_or_none is self._store else None
         if version is None or not version.stamp:
             return 0
         return max(version.stamp, self._floors.find_cutoff(self._store.weights, tenant, key))
@@ -111,7 +112,7 @@ class DiskFloors:
 
         Such a block was either cached again after the erase, or has another tenant in memory, such as none.
         """
-        order = self._node.order
+        order = self._gate.order
         until = min((find_certain_time(order, floor) for floor in self._eraser.pending), default=-math.inf)
         found = self._store.find(list_keys(rows))
         is_found = np.array([block is not None for block in found], np.bool_)
@@ -131,8 +132,8 @@ class DiskFloors:
         restored from disk after a restart.
         """
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
-        if keys and self._node.store_or_none is self._store:
-            self._node.discard(keys)
+        if keys and self._state.store_or_none is self._store:
+            self._gate.discard_all(keys)
 
     def _select_doomed(self, rows: Rows, slots: Slots) -> Mask:
         return select_erased(rows, slots, self._eraser.pending, self._store.weights)

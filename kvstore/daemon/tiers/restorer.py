@@ -63,7 +63,7 @@ class Restorer:
         self._sources = sources
         self._local = local
         self._peers = peers
-        self._shards = ShardSource(node)
+        self._shards = ShardSource(state=node.state, order=node.order, clock=node.clock, disk=node.disk, objects=node.objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.

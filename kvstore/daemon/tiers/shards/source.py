@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
 from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, fill
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.order.gate import hash_tenant
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChains
 from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
@@ -29,6 +31,7 @@ from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
 
 if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.disk import DiskTier
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["ShardSource"]
@@ -46,8 +49,14 @@ class ShardSource:
     Use it only on the event loop.
     """
 
-    def __init__(self, node: CachePool) -> None:
-        self._node = node
+    def __init__(
+        self, *, state: PoolState, order: Order, clock: Clock, disk: DiskTier | None, objects: ObjectTier | None
+    ) -> None:
+        self._state = state
+        self._floors = order.floors
+        self._clock = clock
+        self._directories = disk.directories if disk else ()
+        self._objects = objects
         self._ranks: Ranks | None = None
         # Only one request at a time assembles blocks from per-rank shards, which bounds the memory for buffers.
         self._converting = asyncio.Lock()
@@ -60,12 +69,11 @@ class ShardSource:
 
         ``stored`` is the number of blocks that are already cached. Return the new number.
         """
-        node = self._node
         if (ranks := self._find_ranks()) is None:
             return stored
         store = ranks.store
         tenant = hash_tenant(request.namespace)
-        if any(node.order.floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
+        if any(self._floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
             # Restore nothing if this tenant's or model's data has ever been erased. These per-rank KV shards were stored by
             # earlier kvferry releases without timestamps, so they count as older than any erase.
             return stored
@@ -78,19 +86,19 @@ class ShardSource:
             return stored
         has_disks = await ranks.can_use_disks()
         min_blocks = None
-        if node.objects is not None and not request.skip_peer_fetch:
-            min_blocks = node.objects.find_min_blocks(chains.num_blocks, stored)
+        if self._objects is not None and not request.skip_peer_fetch:
+            min_blocks = self._objects.find_min_blocks(chains.num_blocks, stored)
         if not await self._probe(ranks.groups[0], chains, stored, min_blocks, has_disks=has_disks):
             return stored
         keys = await chains.compute_all()
         async with self._converting:
             # Stop if no block is left to assemble, or the pool's memory has meanwhile been given to another model or layout.
-            if len(keys) <= stored or not node.serves(store):
+            if len(keys) <= stored or not self._state.serves(store):
                 return stored
             owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
-            arena = node.generation.regions.memory(_ARENA_REGION)
-            objects = node.objects if min_blocks else None
-            started = node.clock.now()
+            arena = self._state.generation.regions.memory(_ARENA_REGION)
+            objects = self._objects if min_blocks else None
+            started = self._clock.now()
             reader = _Reader(ranks, chains, len(keys), objects, started, has_disks=has_disks)
             try:
                 restored = await fill(store, arena, owner, keys, stored, reader.read, namespace=request.namespace)
@@ -100,7 +108,7 @@ class ShardSource:
             objects.record_restore(store, len(restored), started)
         if restored and not self._has_converted:
             self._has_converted = True
-            log.info("converting blocks that single ranks stored: %s", shown(pool=node.address, ranks=len(ranks.shards)))
+            log.info("converting blocks that single ranks stored: %s", shown(pool=self._state.address, ranks=len(ranks.shards)))
         return restored.stop
 
     def _find_ranks(self) -> Ranks | None:
@@ -108,13 +116,16 @@ class ShardSource:
 
         Return None if no such KV can be read, for example because there is neither a disk nor an object store.
         """
-        node = self._node
-        if (worker := node.worker_or_none) is None or not worker.shards or (node.disk is None and node.objects is None):
+        if (
+            (worker := self._state.worker_or_none) is None
+            or not worker.shards
+            or (not self._directories and self._objects is None)
+        ):
             return None
-        store = node.generation.store
+        store = self._state.generation.store
         ranks = self._ranks
         if ranks is None or ranks.store is not store or ranks.shards != worker.shards:
-            ranks = self._ranks = Ranks(store, worker.shards, node.disk.directories if node.disk else ())
+            ranks = self._ranks = Ranks(store, worker.shards, self._directories)
         return ranks if ranks.groups else None
 
     async def _probe(
@@ -129,7 +140,7 @@ class ShardSource:
         for rank in replicas if has_disks else ():
             if rank.disk and (await chains.compute(rank.fingerprint, min_blocks or stored + 1))[stored] in rank.disk:
                 return True
-        if min_blocks is None or (objects := self._node.objects) is None:
+        if min_blocks is None or (objects := self._objects) is None:
             return False
         # All ranks in ``replicas`` stored the same KV heads, so look in the bucket for only one of them. After a miss, the next
         # call tries the next rank, in case only this rank's objects are gone.

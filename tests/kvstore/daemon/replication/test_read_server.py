@@ -101,7 +101,7 @@ def engine(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
     sending = FakeEngine()
     sending.handoff.room.set()
-    node.generation_or_none = replace(node.last_generation, engine=cast("Engine", sending))
+    node.state.generation_or_none = replace(node.last_generation, engine=cast("Engine", sending))
     return sending
 
 

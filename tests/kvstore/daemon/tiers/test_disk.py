@@ -146,7 +146,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 async def test_disk_tier_creates_no_files_for_a_pool_whose_blocks_the_engine_allocates(world: World, tmp_path: Path) -> None:
     await world.stop()
-    world.node.is_engine_managed = True
+    world.node.state.is_engine_managed = True
     world.tier = DiskTier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
     world.running = asyncio.create_task(world.tier.run())
     assert await world.tier.find_format_dirs() == ()
