@@ -96,6 +96,15 @@ class Contents:
             for key in batch or ():
                 self.inventory.update(key, is_stored=True)
 
+    def expect(self, keys: Sequence[BlockKey], _parent: BlockKey | None) -> None:
+        """Report consecutive blocks that are about to be stored. Call :meth:`verify` once their write has ended."""
+        for key in keys:
+            self.inventory.update(key, is_stored=True)
+
+    def verify(self, keys: Sequence[BlockKey]) -> None:
+        """Withdraw those of the expected ``keys`` that were not stored."""
+        self._refresh(keys)
+
     def _may_list(self) -> bool:
         """Return whether to queue more of the disk's block keys for reporting to the cluster directory.
 

@@ -88,6 +88,14 @@ class SparseContents:
         elif self._has_short_queue and self.selection.can_restore:
             self.selection.restore(_KEYS_PER_STEP)
 
+    def expect(self, keys: Sequence[BlockKey], parent: BlockKey | None) -> None:
+        """Report the blocks that are about to be stored after ``parent``. Call :meth:`verify` once their write has ended."""
+        self._select(list(map(Stored, keys, (parent, *keys))))
+
+    def verify(self, keys: Sequence[BlockKey]) -> None:
+        """Withdraw those of the expected ``keys`` that were not stored."""
+        self._drop_missing([key for key in keys if key in self.selection])
+
     @property
     def _has_short_queue(self) -> bool:
         """Whether to queue more old blocks. New ones are reported after those."""
@@ -106,9 +114,14 @@ class SparseContents:
             self._start_listing()
             return
         self._pool_position = changes.position
-        stored = [event for event in changes.events if isinstance(event, Stored)]
-        continued = {event.parent for event in stored if not is_start(event.key, event.parent)}
         touched = [event.key for event in changes.events if isinstance(event, Removed) and event.key in self.selection]
+        touched += self._select([event for event in changes.events if isinstance(event, Stored)])
+        self._drop_missing(touched)
+
+    def _select(self, stored: Sequence[Stored]) -> list[BlockKey]:
+        """Select the keys by which readers find the new blocks ``stored``, and return them."""
+        continued = {event.parent for event in stored if not is_start(event.key, event.parent)}
+        touched = []
         forks = self._find_forks(stored)
         for event in stored:
             key = event.key
@@ -127,7 +140,7 @@ class SparseContents:
         for parent in continued:
             if parent is not None and parent in self._ends:
                 self._drop(parent)
-        self._drop_missing(touched)
+        return touched
 
     def _find_forks(self, stored: Sequence[Stored]) -> set[BlockKey]:
         """Return the parents of new blocks that have several children."""

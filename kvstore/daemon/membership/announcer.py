@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import cast
 
@@ -13,8 +13,9 @@ from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.supervisor import essential, restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
-from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey, Fingerprint
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites, Write
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.directory.contents import Contents
 from kvferry.kvstore.directory.coverage import Coverage
@@ -35,7 +36,16 @@ _WITHDRAW_SECONDS = 0.5
 CHECK_SECONDS = 10.0
 """The interval at which a digest of the pool's block keys is compared with the directory's, even if no block has changed."""
 
+# The longest time for which a change stays unreported. Only a write is reported sooner.
 _REPORT_SECONDS = 1.0
+# A write is reported at once, as long as the pool's reports are _SPACING_SECONDS apart on average. They may run ahead of that
+# rate by _BURST_SECONDS. A busy pool thus batches its writes, and more so if the directory responds slowly.
+_SPACING_SECONDS = 0.1
+_SPACING_PER_LATENCY = 10
+_BURST_SECONDS = 2.0
+# A step reports this many unfinished writes, with the last keys of each. Those include anchors, and so lead a reader here.
+_WRITES_PER_STEP = 8
+_KEYS_PER_WRITE = 256
 # Without --directory, a sidecar uses an in-process directory. If a pool's disk has more slots than this, the pool reports only
 # its blocks in memory to it. Listing the disk would take more memory than the disk's own index does, and would help only the same
 # sidecar's other pools.
@@ -109,12 +119,22 @@ class Reporter:
 
     An unreachable directory is logged once and retried indefinitely. All blocks are reported again if the pool changes its model
     or layout, if the directory's digest of the pool's keys differs from the local one, or if readers need more or fewer keys.
+
+    The blocks of ``pending_writes`` are reported while they are still being copied, and withdrawn if the write fails.
     """
 
-    def __init__(self, directory: Directory, address: NodeAddress, content: Callable[[], Store | Tiers | None]) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        address: NodeAddress,
+        content: Callable[[], Store | Tiers | None],
+        pending_writes: PendingWrites | None = None,
+    ) -> None:
         self._directory = directory
         self._address = address
         self._content = content
+        self._pending_writes = pending_writes or PendingWrites(len)
+        self._expected: dict[Write, Sequence[BlockKey]] = {}  # The keys that were reported for each unfinished write.
         self._followed: Store | Tiers | None = None
         self._contents: Contents | SparseContents | None = None
         self._coverage = Coverage()
@@ -123,6 +143,7 @@ class Reporter:
         # The earliest time for the next report to the directory. The pool's bounded logs of stored and evicted blocks are still
         # read before then, or they would overflow.
         self._report_at = 0.0
+        self._wake_at = float("-inf")  # The earliest time at which a write ends the pause between steps.
         self._check_at = 0.0
         self._mismatch_at = float("-inf")
 
@@ -140,8 +161,19 @@ class Reporter:
         """Report the pool's stored blocks to the directory until cancelled."""
         self._contents = None  # After an error, the blocks are listed again.
         while True:
+            self._pending_writes.changed.clear()
             seconds = await self._work()
-            await asyncio.sleep(seconds)
+            await self._pause(seconds)
+
+    async def _pause(self, seconds: float) -> None:
+        """Sleep for ``seconds``, or until a write should be reported."""
+        now = asyncio.get_running_loop().time
+        until = now() + seconds
+        await asyncio.sleep(min(seconds, max(0.0, self._wake_at - now())))
+        if now() >= until or not await wait_for_event(self._pending_writes.changed, until - now()):
+            return
+        if isinstance(self._directory, EmbeddedDirectory) and not await self._has_reader():
+            await asyncio.sleep(until - now())
 
     async def _work(self) -> float:
         """Do one short step of reading the pool's changes or reporting them, and return the seconds until the next step."""
@@ -152,6 +184,7 @@ class Reporter:
             contents.selection.is_restricted = False
         if contents.has_work:
             contents.step()
+        self._follow_writes(contents)
         # If this sidecar had to register with the cluster directory again, the directory may have lost its list of this sidecar's
         # blocks. Send a report now: the response has a hash of that list, which reveals a loss. Only the Redis directory's client
         # has the registration counter ``num_joins``.
@@ -174,6 +207,19 @@ class Reporter:
             if contents.inventory.is_reported and not contents.is_listing:
                 return _REPORT_SECONDS
         return min(_REPORT_SECONDS, max(_MIN_PAUSE_SECONDS, self._report_at - now())) if self._report_at > now() else 0.0
+
+    def _follow_writes(self, contents: Contents | SparseContents) -> None:
+        """Queue the keys of the writes that have begun, and check those of the writes that have ended."""
+        copying = dict.fromkeys(self._pending_writes.list_copying())
+        for write in [each for each in self._expected if each not in copying]:
+            contents.verify(self._expected.pop(write))
+        begun = [each for each in copying if each not in self._expected]
+        for write in begun[-_WRITES_PER_STEP:]:
+            first = max(write.num_cached, len(write.keys) - _KEYS_PER_WRITE)
+            keys = write.keys[first:]
+            # A seal refuses malformed keys. One of them would make the directory reject the whole report.
+            self._expected[write] = keys if set(map(len, keys)) == {KEY_BYTES} else ()
+            contents.expect(self._expected[write], write.keys[first - 1] if first else None)
 
     async def _open_contents(self) -> Contents | SparseContents | None:
         if (content := self._content()) is None:
@@ -216,6 +262,8 @@ class Reporter:
             self._coverage.note_failure(f"reports to the directory fail: {error}", now())
             return _REPORT_SECONDS
         latency = now() - started
+        spacing = min(max(_SPACING_SECONDS, _SPACING_PER_LATENCY * latency), _REPORT_SECONDS)
+        self._wake_at = min(max(self._wake_at, now() - _BURST_SECONDS), now()) + spacing
         if self._is_failing:
             log.info("inventory reporting resumed")
         self._is_failing = False
