@@ -1,4 +1,4 @@
-"""`kvferry bench transfer` over a device of this machine: every pattern, verified, and perftest beside it."""
+"""`kvferry bench transfer` and `kvferry bench store` over a device of this machine."""
 
 from __future__ import annotations
 
@@ -23,3 +23,14 @@ def test_bench_runs_every_pattern_and_perftest() -> None:
     assert all(row["gbps"] > 0 for row in found["rows"])
     assert {row["pattern"] for row in found["rows"]} == {"scattered", "contiguous", "many", "layers"}
     assert {ratio["against"] for ratio in found["ratios"]} == ({"perftest"} if beside else set())
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_bench_store_reads_prefixes_from_a_second_sidecar() -> None:
+    """The benchmark fails unless the reader's metrics show that every block has arrived over RDMA."""
+    command = [sys.executable, "-m", "kvferry.cli", "bench", "store", "--json", "--paths=rdma", "--sizes=1MiB"]
+    done = subprocess.run([*command, "--totals=2MiB,16MiB", "--rounds=1"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    rows = json.loads(done.stdout)
+    assert [(row["path"], row["total_bytes"]) for row in rows] == [("rdma", 2 << 20), ("rdma", 16 << 20)]
