@@ -1,4 +1,4 @@
-"""Exposes the C++ extension's classes for per-block state, which native_pool.pyi describes.
+"""Exposes the C++ extension's classes and functions for per-block state, which native_pool.pyi describes.
 
 They do no I/O. Each name is None if the extension is not available.
 """
@@ -12,3 +12,5 @@ KeyMap = getattr(_pool, "KeyMap", None)
 Match = getattr(_pool, "Match", None)
 Ranking = getattr(_pool, "Ranking", None)
 Table = getattr(_pool, "Table", None)
+find_changes = getattr(_pool, "find_changes", None)
+hash_names = getattr(_pool, "hash_names", None)

@@ -9,8 +9,10 @@ import numpy.typing as npt
 
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.holds import Hold
+from kvferry.kvstore.order.changes import LogIndex
 from kvferry.kvstore.pool import key_map
 from kvferry.kvstore.pool.journal import Removal
+from kvferry.kvstore.pool.values import FoundValues
 from kvferry.types import BlockId
 
 IS_AVAILABLE: bool
@@ -18,6 +20,12 @@ IS_AVAILABLE: bool
 _Blocks: TypeAlias = Iterable[BlockId]
 _Keys: TypeAlias = Iterable[BlockKey]
 _Anchors: TypeAlias = dict[BlockKey, BlockKey]
+
+# Does kvferry.keys.hash_names, and overwrites each result with ``marker`` from its ninth byte on.
+def hash_names(seed: bytes, names: Iterable[str | bytes], marker: bytes, /) -> list[BlockKey]: ...
+
+# Returns the stamp of each value's latest change in any of the logs, or 0.
+def find_changes(heads: _Keys, logs: Sequence[LogIndex], /) -> list[int]: ...
 
 class KeyMap(key_map.KeyMap):
     def __init__(self, value_bytes: int, /) -> None: ...
@@ -86,6 +94,23 @@ class Table:
     def sample_oldest_leaves(self, max_leaves: int, /) -> list[BlockId]: ...
     def count_children(self, key: BlockKey, /) -> int: ...
     def list_children(self, key: BlockKey, /) -> list[BlockId]: ...
+
+    # The arguments are the fields of a ValueQuery. Returns None if a head is another kind of block.
+    def find_values(
+        self,
+        heads: _Keys,
+        memory: memoryview,
+        block_bytes: int,
+        max_blocks: int,
+        min_stamp: int,
+        logs: Sequence[LogIndex],
+        skipped: _Keys,
+        /,
+    ) -> FoundValues | None: ...
+    # Shares and releases the whole values that this table has found. Returns their keys that the hit predictor follows.
+    def use_values(
+        self, found: FoundValues, namespace: Namespace, tenant: Namespace, retained_until: float, now: float, /
+    ) -> list[BlockKey]: ...
 
     # The following methods scan the table. A parent is listed with the range that has its newest child.
     def list_keys(

@@ -67,7 +67,7 @@ class Header(NamedTuple):
     def parse(data: bytes) -> Header:
         magic, nbytes, nonce = _HEADER.unpack(data)
         if magic != HEAD_MAGIC:
-            raise _make_format_error()
+            raise make_format_error()
         return Header(nbytes, nonce)
 
     def pack(self) -> bytes:
@@ -134,10 +134,10 @@ def read_keys(
     Raises ProtocolError if no value starts there.
     """
     if block_bytes < HEADER_BYTES:
-        raise _make_format_error()
+        raise make_format_error()
     magic, nbytes, nonce = _HEADER.unpack_from(memory, block * block_bytes)
     if magic != HEAD_MAGIC:
-        raise _make_format_error()
+        raise make_format_error()
     num_blocks = count_blocks(nbytes, block_bytes)
     return nbytes, _hash_keys(head, nonce, num_blocks) if num_blocks <= max_blocks else ()
 
@@ -213,5 +213,5 @@ def _hash_keys(head: BlockKey, nonce: bytes, num_blocks: int) -> tuple[BlockKey,
     return tuple(keys)
 
 
-def _make_format_error() -> ProtocolError:
+def make_format_error() -> ProtocolError:
     return ProtocolError("the stored value has an unknown format", hint="Delete it, or put it again.")

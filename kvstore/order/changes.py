@@ -15,8 +15,11 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore import native_pool
 
 Rows = npt.NDArray[np.int64]
+LogIndex = tuple[mmap.mmap, memoryview, int]
+"""A log's entries, its hash buckets and its end, with which the native core does :meth:`ChangeLog.find`."""
 
 STAMP = 2
 ROW_WORDS = 3
@@ -25,7 +28,6 @@ FROM_PEER = 0
 FROM_EARLIER_RUN = 1
 """The origin of a put or delete that this sidecar logged before it restarted. Higher numbers identify local pools."""
 
-_MIN_ARRAY_KEYS = 32  # Fewer keys are looked up faster one by one.
 _MAX_SCANNED = 1 << 16  # Reading the origins of this many entries takes less than a millisecond.
 _ORIGIN = 3
 _PREVIOUS = 4
@@ -117,13 +119,8 @@ class ChangeLog:
             position = entry[_PREVIOUS]
         return 0
 
-    def find_each(self, heads: Sequence[BlockKey]) -> list[int]:
-        """Return the result of :meth:`find` for each head."""
-        if len(heads) < _MIN_ARRAY_KEYS:
-            return list(map(self.find, heads))
-        words = np.frombuffer(b"".join(heads), np.int64).reshape(-1, STAMP)
-        stamps: list[int] = self._find_all(words).tolist()
-        return stamps
+    def get_index(self) -> LogIndex:
+        return self._memory, self._buckets, self.end
 
     def append(self, head: BlockKey, stamp: int, origin: int) -> None:
         """Add a put or delete, which must be later than any change that the log has for the same value."""
@@ -224,6 +221,13 @@ class ChangeLog:
         if origin != FROM_PEER:
             self.own_end = self.end
             self.own_latest = max(self.own_latest, int(rows[:, STAMP].max()))
+
+
+def find_latest(logs: Sequence[ChangeLog], heads: Sequence[BlockKey]) -> list[int]:
+    """Return the stamp of each value's latest change in any of ``logs``, or 0."""
+    if native_pool.IS_AVAILABLE:
+        return native_pool.find_changes(heads, [log.get_index() for log in logs])
+    return [max((log.find(head) for log in logs), default=0) for head in heads]
 
 
 def parse_rows(data: bytes) -> Rows:

@@ -42,6 +42,7 @@ from kvferry.kvstore.pool.object_table import ObjectTable
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.table import BlockTable
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS, Tree
+from kvferry.kvstore.pool.values import FoundValues, ValueQuery
 from kvferry.node import Holding
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -354,6 +355,17 @@ class BlockPool:
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
         return self._table.find(keys)
+
+    def find_values(self, query: ValueQuery) -> FoundValues:
+        """Find values without holding them. Raises ProtocolError if a head is another kind of block."""
+        return self._table.find_values(query)
+
+    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float) -> None:
+        """Do what a read of the whole values of ``found`` does: count a lookup and a hit, and retain them for some time."""
+        self.policy.expect_values()
+        sampled = self._table.use_values(found, namespace, retention_seconds, self._now)
+        self.predictor.count_sampled(sampled, found.num_blocks, found.num_blocks, self._now)
+        self._table.enforce_quota(namespace, 0)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
         """Protect the newest blocks from eviction, so that there is time to copy them to disk or object storage.

@@ -2,6 +2,7 @@
 #include "bindings/support.hpp"
 #include "pool/adaptive.hpp"
 #include "pool/table.hpp"
+#include "pool/values.hpp"
 
 namespace kvferry::bindings {
 namespace {
@@ -423,6 +424,111 @@ void release(Table& t, Object hold, nb::dict anchors, double until, double now) 
         });
 }
 
+// The contiguous memory of a Python object, which must keep it in place for as long as the result is used.
+std::string_view read_buffer(Object object) {
+    Py_buffer view;
+    if (PyObject_GetBuffer(object.ptr(), &view, PyBUF_SIMPLE)) throw nb::python_error();
+    std::string_view memory(static_cast<const char*>(view.buf), view.len);
+    PyBuffer_Release(&view);
+    return memory;
+}
+
+// Reads the results of ChangeLog.get_index().
+ChangeLogs read_logs(Object logs) {
+    return read_all(logs, [](Object log) {
+        auto [entries, buckets, end] = nb::cast<std::tuple<Object, Object, int64_t>>(log);
+        std::string_view rows = read_buffer(entries);
+        std::string_view positions = read_buffer(buckets);
+        size_t capacity = positions.size() / sizeof(int64_t);
+        require(capacity && rows.size() == capacity * sizeof(ChangeLog::Entry), "a log needs a bucket for each entry");
+        return ChangeLog{reinterpret_cast<const ChangeLog::Entry*>(rows.data()), reinterpret_cast<const int64_t*>(positions.data()),
+                         static_cast<int64_t>(capacity), end};
+    });
+}
+
+// Returns the bytes of a name, which is a buffer or a string. `owner` keeps them alive if the name does not.
+std::string_view read_name(Object name, nb::object& owner) {
+    if (!PyUnicode_Check(name.ptr())) return read_buffer(name);
+    Py_ssize_t size;
+    if (const char* text = PyUnicode_AsUTF8AndSize(name.ptr(), &size)) return {text, static_cast<size_t>(size)};
+    PyErr_Clear();
+    owner = nb::steal(PyUnicode_AsEncodedString(name.ptr(), "utf-8", "surrogatepass"));
+    if (!owner.is_valid()) throw nb::python_error();
+    return read_bytes(owner);
+}
+
+nb::object hash_names(nb::bytes seed, Object names, nb::bytes marker) {
+    constexpr size_t kBlockBytes = 128;
+    require(seed.size() && marker.size() <= sizeof(Key::high), "the seed is empty, or the marker is too long");
+    std::vector<uint8_t> message(seed.size() + kBlockBytes);
+    memcpy(message.data(), seed.data(), seed.size());
+    return write_keys(read_all(names, [&](Object name) {
+        nb::object owner;
+        std::string_view text = read_name(name, owner);
+        size_t size = seed.size() + text.size();
+        message.resize(std::max(message.size(), size + kBlockBytes));
+        std::copy(text.begin(), text.end(), &message[seed.size()]);
+        memset(&message[size], 0, kBlockBytes);
+        uint8_t digest[sizeof(Key)];
+        hashing::Blake2b::hash(message.data(), size, digest);
+        memcpy(digest + offsetof(Key, high), marker.data(), marker.size());
+        return to_key({reinterpret_cast<const char*>(digest), sizeof digest}, false);
+    }));
+}
+
+std::optional<FoundValues> find_values(Table& t, Object heads, Object memory, size_t block_bytes, size_t max_blocks,
+                                       uint64_t min_stamp, Object logs, Object skipped) {
+    Keys wanted = read_keys(heads);
+    Keys sorted = read_keys(skipped);
+    std::sort(sorted.begin(), sorted.end());
+    ChangeLogs changes = read_logs(logs);
+    std::string_view blocks = read_buffer(memory);
+    require(block_bytes >= sizeof(ValueHeader) && blocks.size() / block_bytes >= t.size, "the memory does not fit the blocks");
+    ValueFinder finder(t, reinterpret_cast<const uint8_t*>(blocks.data()), block_bytes);
+    return finder.find(wanted, max_blocks, min_stamp, changes, sorted);
+}
+
+// Shares and releases the blocks of whole values in one step. Returns their keys that the hit predictor follows.
+nb::object use_values(Table& t, const FoundValues& found, Name space, Name tenant, double until, double now) {
+    Ids ids;
+    Keys sampled;
+    for (size_t index = 0; index < found.ids.size(); ++index) {
+        Id id = found.ids[index];
+        if (id > t.size || !t.records[id].is_stored || !(t.tree.get_key(id) == found.keys[index])) continue;  // It has expired.
+        ids.push_back(id);
+        if (t.records[id].is_sampled) sampled.push_back(found.keys[index]);
+    }
+    t.share(ids, 0, true);
+    if (!space.empty() && !ids.empty()) t.move_to(ids, t.namespaces.open(space, tenant));
+    t.release(ids, ids.size(), {}, until, now);
+    return write_keys(sampled);
+}
+
+[[gnu::cold]] void bind_values(nb::module_& m, nb::class_<Table>& table) {
+    nb::class_<FoundValues>(m, "FoundValues")
+        .def_ro("sizes", &FoundValues::sizes)
+        .def_prop_ro("absent", [](FoundValues& found) { return write_keys(found.absent); })
+        .def_prop_ro("partial", [](FoundValues& found) { return write_keys(found.partial); })
+        .def_prop_ro("suspects", [](FoundValues& found) { return write_keys(found.suspects); })
+        .def_prop_ro("num_blocks", [](FoundValues& found) { return found.ids.size(); })
+        .def_prop_ro("whole", [](FoundValues& found) {
+            size_t next = 0;
+            return write_all(found.ends, [&](size_t end) {
+                nb::object chain = nb::steal(PyTuple_New(end - next));
+                if (!chain.is_valid()) throw nb::python_error();
+                for (size_t place = 0; next < end; ++place)
+                    PyTuple_SetItem(chain.ptr(), place, write_key(found.keys[next++]).release().ptr());
+                return chain;
+            });
+        });
+    table.def("find_values", find_values).def("use_values", use_values);
+    m.def("hash_names", hash_names);
+    m.def("find_changes", [](Object heads, Object logs) {
+        ChangeLogs changes = read_logs(logs);
+        return read_all(heads, [&](Object head) { return find_change(changes, read_key(head)); });
+    });
+}
+
 }  // namespace
 
 void bind_pool(nb::module_& parent) {
@@ -440,6 +546,7 @@ void bind_pool(nb::module_& parent) {
     bind_scans(table);
     bind_holds(table);
     bind_cache(table);
+    bind_values(m, table);
 }
 
 }  // namespace kvferry::bindings

@@ -16,7 +16,7 @@ from typing import Protocol
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.keys import BlockKey
-from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
+from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows, find_latest
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
@@ -154,11 +154,10 @@ class Order:
 
     def find_changes(self, heads: Sequence[BlockKey]) -> list[int]:
         """Return the result of :meth:`find_change` for each head."""
-        latest = self.puts.find_each(heads)
-        for changes in (self.deletes, self.late, self.recovered):
-            if changes.end > 1 and any(stamps := changes.find_each(heads)):
-                latest = list(map(max, latest, stamps))
-        return latest
+        return find_latest(self.list_used_logs(), heads)
+
+    def list_used_logs(self) -> list[ChangeLog]:
+        return [log for log in (self.puts, self.deletes, self.late, self.recovered) if log.end > 1]
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
         """Return the tracker of the client puts and deletes that a disk cache has missed, and create it if needed.

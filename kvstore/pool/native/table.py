@@ -25,6 +25,8 @@ from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION
 from kvferry.kvstore.pool.table import BlockTable
+from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.value_heads import make_format_error
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -102,6 +104,11 @@ class NativeTable(BlockTable):
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         return tuple(self._core.find_each(keys))
 
+    def find_values(self, query: ValueQuery) -> FoundValues:
+        if (found := self._core.find_values(*query)) is None:
+            raise make_format_error()
+        return found
+
     def list_keys(
         self, start: int, count: int, tenant: Namespace | None = None, after: float = -math.inf, until: float = math.inf
     ) -> list[BlockKey]:
@@ -149,6 +156,13 @@ class NativeTable(BlockTable):
         self._core.share(
             self._match if blocks is self._matched_blocks else blocks, num_held, counts, namespace, get_tenant(namespace)
         )
+
+    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float, now: float) -> list[BlockKey]:
+        retained_until = now + retention_seconds if retention_seconds else 0.0
+        sampled = self._core.use_values(found, namespace, get_tenant(namespace), retained_until, now)
+        self._follow_releases(now)
+        self._end_retention(now)
+        return sampled
 
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
         core = self._core

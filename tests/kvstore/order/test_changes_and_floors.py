@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvferry.kvstore.order import files
-from kvferry.kvstore.order.changes import FROM_PEER, STAMP, ChangeLog, Marks, list_heads, parse_rows
+from kvferry.kvstore.order.changes import FROM_PEER, STAMP, ChangeLog, Marks, find_latest, list_heads, parse_rows
 from kvferry.kvstore.order.floors import KEPT, Floor, Floors, Scope
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec import api
@@ -32,7 +32,7 @@ def test_change_log_has_every_change_newer_than_the_last_one_it_dropped(capacity
             latest[head] = max(latest[head], stamp)
         for head, stamp in latest.items():
             assert log.find(head) == stamp or log.find(head) < stamp <= log.horizon
-        assert log.find_each(heads) == list(map(log.find, heads))
+        assert find_latest([log, ChangeLog(3)], heads) == list(map(log.find, heads))
     assert bool(log.horizon) == (log.start > 1)
 
 

@@ -14,7 +14,8 @@ from functools import lru_cache
 
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, hash_names
-from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header
+from kvferry.kvstore import native_pool
+from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header, mark_head
 from kvferry.workers.client.spec import KVSpec
 
 __all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
@@ -29,16 +30,28 @@ def make_value_spec(block_bytes: int) -> KVSpec:
 
 def hash_heads(spec: KVSpec, namespace: Namespace, keys: Iterable[str | bytes]) -> list[BlockKey]:
     """Hash the caller's ``keys`` into block keys. Each identifies the first block of the value stored under that key."""
-    if isinstance(keys, str | bytes):
+    return hash_keys(make_seed(spec, namespace), keys)
+
+
+def make_seed(spec: KVSpec, namespace: Namespace) -> bytes:
+    """Return the bytes that precede each key in the hashes of :func:`hash_heads`."""
+    return _make_seed(namespace, spec.fingerprint, spec.block_tokens, spec.shard)
+
+
+def hash_keys(seed: bytes, keys: Iterable[str | bytes], marker: bytes = b"") -> list[BlockKey]:
+    """Hash each key after ``seed``, and embed ``marker`` in the results, if given."""
+    if isinstance(keys, (str, bytes)):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
-    salt = _make_salt(namespace, spec.fingerprint, spec.block_tokens, spec.shard)
     try:
-        return hash_names(salt, keys)
-    except TypeError:
+        if native_pool.IS_AVAILABLE:
+            return native_pool.hash_names(seed, keys, marker)
+        heads = hash_names(NAMED_SALT + seed.hex(), keys)
+    except (TypeError, ValueError, BufferError):
         raise InvalidRequestError("a key must be a string or bytes", field="keys") from None
+    return [mark_head(head, marker) for head in heads] if marker else heads
 
 
 @lru_cache
-def _make_salt(namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, shard: Hashable) -> str:
+def _make_seed(namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, shard: Hashable) -> bytes:
     root = json.dumps(["values", namespace, fingerprint.to_json(), block_tokens, shard])
-    return NAMED_SALT + hashlib.sha256(root.encode()).hexdigest()
+    return hashlib.sha256(root.encode()).digest()
