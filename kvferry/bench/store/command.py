@@ -63,7 +63,7 @@ def run(config: BenchStoreConfig) -> int:
             ours, *others = row.gbps.values()
             cells = [f"{ours:.2f}", *(f"{each:.2f} ({ours / each:.1f}x)" for each in others)]
         else:
-            cells = [f"{row.microseconds[name]:.0f} µs" if name in row.microseconds else "" for name in rows[0].gbps]
+            cells = [f"{row.microseconds[name]:.1f} µs" if name in row.microseconds else "" for name in rows[0].gbps]
         table.add_row(row.op, format_size(row.block_bytes), *cells)
     Console().print(table)
     return 0
@@ -91,11 +91,27 @@ def _measure(config: BenchStoreConfig, size: int) -> list[StoreRow]:
                 if not all(map(np.array_equal, buffer, data)):
                     raise InternalError(f"{name} returned other data than was stored")
                 if config.all_calls and isinstance(store, Mooncake):
-                    seconds["exists"][name].append(_time_per_key(store.find, keys, batches))
-                    seconds["absent"][name].append(_time_per_key(store.miss, keys, batches))
-                    seconds["remove"][name].append(_time_per_key(store.remove, keys, batches[:1]))
-                store.clear()
+                    for op, elapsed in _time_other_calls(store, keys, batches).items():
+                        seconds[op][name].append(elapsed)
+                else:
+                    store.clear()
     return [_summarize(op, size, by_store) for op, by_store in seconds.items()]
+
+
+def _time_other_calls(store: Mooncake, keys: list[str], batches: list[slice]) -> dict[str, float]:
+    """Return the seconds per key of Mooncake's other calls, which leave the store empty. Single calls use the first batch."""
+    return {
+        "exists": _time_per_key(store.find, keys, batches),
+        "absent": _time_per_key(store.miss, keys, batches),
+        "one exists": _time_per_key(store.find_singly, keys, batches[:1]),
+        "one absent": _time_per_key(store.miss_singly, keys, batches[:1]),
+        "one size": _time_per_key(store.measure_singly, keys, batches[:1]),
+        "one get": _time_per_key(store.get_singly, keys, batches[:1]),
+        "remove": _time_per_key(store.remove, keys, batches[:1]),
+        "one put": _time_per_key(store.put_singly, keys, batches[:1]),
+        "put again": _time_per_key(store.put_singly, keys, batches[:1]),
+        "remove all": _time_per_key(lambda *_: store.clear(), keys, [slice(None)]),
+    }
 
 
 def _time_per_key(call: Callable[[list[str], slice], None], keys: list[str], batches: list[slice]) -> float:

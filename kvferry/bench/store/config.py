@@ -40,7 +40,7 @@ class BenchStoreConfig(RdmaOptions):
     batch: int = _workload(128, "Blocks per call. The default is that of SGLang's HiCache.", positive=True)
     total: int = _workload(256 << 20, "Bytes to put and get per round, rounded up to whole batches.", parse_size, positive=True)
     rounds: int = _workload(5, "Number of rounds after the warm-up. Each store runs once per round.", positive=True)
-    all_calls: bool = _workload(False, "Also time Mooncake's lookups of stored and absent keys, and its single removes.")
+    all_calls: bool = _workload(False, "Also time Mooncake's lookups, its calls for single keys, and its removals.")
     paths: tuple[Path, ...] = _workload(
         (),
         "Instead of puts and gets, read prefixes from a second sidecar's store over these data paths, beside a plain socket.",

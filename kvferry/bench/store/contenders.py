@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import time
 from contextlib import ExitStack
+from itertools import repeat
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -93,6 +94,24 @@ class Mooncake:
     def miss(self, keys: list[str], _: slice) -> None:
         if any(self._store.batch_is_exist([f"{key}-absent" for key in keys])):
             raise InternalError("a key that was never stored exists")
+
+    def find_singly(self, keys: list[str], _: slice) -> None:
+        if set(map(self._store.is_exist, keys)) != {1}:
+            raise InternalError("a stored key does not exist")
+
+    def miss_singly(self, keys: list[str], _: slice) -> None:
+        if any(self._store.is_exist(f"{key}-absent") for key in keys):
+            raise InternalError("a key that was never stored exists")
+
+    def measure_singly(self, keys: list[str], _: slice) -> None:
+        if set(map(self._store.get_size, keys)) != {self._size}:
+            raise InternalError("a stored value has another size")
+
+    def get_singly(self, keys: list[str], rows: slice) -> None:
+        _check(list(map(self._store.get_into, keys, self._addresses[rows], repeat(self._size))))
+
+    def put_singly(self, keys: list[str], rows: slice) -> None:
+        _check(list(map(self._store.put_from, keys, self._addresses[rows], repeat(self._size))))
 
     def remove(self, keys: list[str], _: slice) -> None:
         _check([self._store.remove(key, force=True) for key in keys])
