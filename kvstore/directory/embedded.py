@@ -120,6 +120,10 @@ class EmbeddedDirectory:
         self._forget_expired()
         return self._placements.locate_each(keys)
 
+    def may_others_have(self, keys: Sequence[BlockKey], address: NodeAddress) -> bool:
+        """Return False if :meth:`locate_each` would find no node but the one at ``address``."""
+        return self._placements.may_others_have(keys, address)
+
     def _forget(self, address: NodeAddress) -> None:
         if self._entries.pop(address, None) is not None:
             self._listing = None

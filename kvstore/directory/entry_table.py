@@ -79,6 +79,17 @@ class EntryTable:
             found.append(known[packed])
         return found
 
+    def has_other_tag(self, keys: Sequence[BlockKey], tag: int | None) -> bool:
+        """Return whether any of ``keys`` has a tag other than ``tag``."""
+        for number, first in _hash(keys):
+            if bucket := self._buckets.get(number):
+                index = bisect_left(bucket, first)
+                while index < len(bucket) and bucket[index] < first + NUM_TAGS:
+                    if bucket[index] - first != tag:
+                        return True
+                    index += 1
+        return False
+
     def sweep(self, tags: Sequence[int], max_entries: int) -> dict[int, int]:
         """Remove ``tags`` from the next ``max_entries`` or so, and return how often each was found. Calls cycle through all."""
         is_swept = np.zeros(NUM_TAGS, np.bool_)

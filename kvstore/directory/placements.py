@@ -224,6 +224,13 @@ class Placements:
         held = group_by_tag(keys, self._table.find(keys))
         return tuple(Holder(self._valid[tag].address, tuple(held[tag])) for tag in held if tag in self._valid)
 
+    def may_others_have(self, keys: Sequence[BlockKey], address: NodeAddress) -> bool:
+        """Return False if no node but the one at ``address`` has reported any of ``keys``."""
+        own = self._inventories.get(address)
+        if self._num_valid == (own.num_keys if own else 0):
+            return False
+        return self._table.has_other_tag(keys, own.tag if own else None)
+
     def forget(self, address: NodeAddress) -> None:
         """Hide all of a node's blocks from lookups in O(1). Their index entries are freed later, in batches."""
         inventory = self._inventories.pop(address, None)
