@@ -14,11 +14,14 @@ import asyncio
 import json
 import logging
 import math
+import socket
 import struct
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from enum import IntEnum
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -274,6 +277,100 @@ class FramedChannel(_Frames):
             responses.put_nowait((tag, payload))
 
 
+class BlockingChannel:
+    """The client end of the framed socket for one thread at a time, which waits for each response. It makes only store calls.
+
+    Methods raise PeerUnavailableError if the connection is lost. ``peer`` names the sidecar in errors.
+    """
+
+    def __init__(self, connection: socket.socket, peer: str) -> None:
+        self.is_open = True
+        self._socket = connection
+        self._peer = peer
+        self._number = 0
+        self._seconds = 0.0
+        self._unread = b""
+
+    @staticmethod
+    def connect(socket_dir: Path, peer: str) -> BlockingChannel:
+        try:
+            return BlockingChannel(_open_socket(socket_dir / _SOCKET_NAME), peer)
+        except OSError as error:
+            raise PeerUnavailableError(f"cannot connect to the pool at {socket_dir}", why=str(error)) from error
+
+    def call(self, method: rpc.Rpc[Any, A], request: object, seconds: float) -> A:
+        """Make a call. After a TimeoutError or an interrupt, the call goes on, and the next one skips its response."""
+        if seconds != self._seconds:
+            self._socket.settimeout(seconds)
+            self._seconds = seconds
+        self._number += 1
+        self._send(self._number, method, request)
+        number = 0
+        while number != self._number:
+            number, tag, payload = self._receive(method)
+        if tag == _Tag.ERROR:
+            raise _read(_ERROR, payload)
+        return _read(method.response, payload)
+
+    def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
+        """Make a call that gets no response."""
+        self._send(0, method, request)
+
+    def interrupt(self) -> None:
+        """Make the current call and all later ones fail. Any thread may call this."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _send(self, number: int, method: rpc.Rpc[Any, Any], request: object) -> None:
+        payload = method.request.write(request).SerializeToString()
+        try:
+            self._socket.sendall(_HEADER.pack(len(payload), number, _TAGS[method.method]) + payload, socket.MSG_NOSIGNAL)
+        except OSError:
+            raise self._fail(method) from None
+
+    def _receive(self, method: rpc.Rpc[Any, Any]) -> tuple[int, int, bytes]:
+        while True:
+            unread = self._unread
+            if len(unread) >= _HEADER.size:
+                size, number, tag = _HEADER.unpack_from(unread)
+                if len(unread) >= (end := _HEADER.size + size):
+                    self._unread = unread[end:]
+                    return number, tag, unread[_HEADER.size : end]
+            try:
+                self._unread += self._socket.recv(_READ_BYTES)
+            except TimeoutError:
+                raise
+            except OSError:
+                raise self._fail(method) from None
+            if len(self._unread) == len(unread):
+                raise self._fail(method)
+
+    def _fail(self, method: rpc.Rpc[Any, Any]) -> PeerUnavailableError:
+        self.is_open = False
+        where = Where(stage=method.stage, peer=self._peer)
+        return PeerUnavailableError(f"{method.method} did not reach its peer", where=where, why="the connection was closed")
+
+
+@dataclass(frozen=True, slots=True)
+class Shortcut:
+    """The handler of a store call that can usually be answered without waiting, and thus without the cost of a task.
+
+    Attributes:
+        attempt: Gets the request and a function that sends the response. It may go on after that, while the caller wakes up.
+            If it would have to wait, it does nothing and returns False.
+        handler: Serves the other calls, and all that arrive through gRPC.
+    """
+
+    attempt: Callable[[Any, Callable[[Any], None]], bool]
+    handler: rpc.Handler
+
+    def __call__(self, request: Any, call: rpc.Call) -> Any:
+        return self.handler(request, call)
+
+
 class _Served(_Frames):
     """The server end of the framed socket.
 
@@ -283,6 +380,10 @@ class _Served(_Frames):
     def __init__(self, handlers: dict[str, rpc.Handler], connections: set[_Served]) -> None:
         super().__init__(self._start)
         self._handlers = handlers
+        self._shortcuts: dict[int, Shortcut] = {}
+        for tag, method in (_STORE_METHODS | _BATCH_METHODS).items():
+            if isinstance(handler := handlers.get(method.method), Shortcut):
+                self._shortcuts[tag] = handler
         self._connections = connections
         self._places = {method.method: Places(method.method) for method in _CONTEXT_METHODS.values()}
         self._cancellable: dict[int, asyncio.Task[None]] = {}
@@ -313,11 +414,31 @@ class _Served(_Frames):
                 # The cancellation is deferred, so that the call's handler starts first.
                 asyncio.get_running_loop().call_soon(cancelled.cancel)
             return
+        # A shortcut must not overtake an earlier call whose task has yet to start.
+        if not self.tasks and tag in self._shortcuts and self._try_shortcut(number, tag, payload):
+            return
         task = asyncio.create_task(self._serve(number, tag, payload))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         if tag in _CONTEXT_METHODS:
             self._cancellable[number] = task
+
+    def _try_shortcut(self, number: int, tag: int, payload: bytes) -> bool:
+        method = _METHODS[tag]
+        try:
+            return self._shortcuts[tag].attempt(_read(method.request, payload), partial(self._respond, number, method))
+        except Exception as error:  # noqa: BLE001 - it is passed to the caller
+            self._send_error(number, method, error)
+            return True
+
+    def _respond(self, number: int, method: rpc.Rpc[Any, Any], response: object) -> None:
+        self.send(number, _Tag.RESULT, method.response.write(response))
+
+    def _send_error(self, number: int, method: rpc.Rpc[Any, Any], error: Exception) -> None:
+        if not isinstance(error, KvferryError):
+            log.error("internal error in %s", method.path, exc_info=error)
+            error = InternalError(f"{method.method} failed", why=repr(error))
+        self.send(number, _Tag.ERROR, write_error(error))
 
     async def _serve(self, number: int, tag: int, payload: bytes) -> None:
         method = _METHODS[tag]
@@ -327,16 +448,12 @@ class _Served(_Frames):
             if tag in _CONTEXT_METHODS:
                 await self._serve_in_context(number, method, handler, _Context(payload))
             else:
-                response = await handler(_read(method.request, payload), cast("rpc.Call", None))
-                self.send(number, _Tag.RESULT, method.response.write(response))
+                self._respond(number, method, await handler(_read(method.request, payload), cast("rpc.Call", None)))
         except asyncio.CancelledError:  # The caller is still waiting if the handler's own work was cancelled.
             self.send(number, _Tag.ERROR, write_error(CancelledByCallerError(f"{method.method} was cancelled")))
             raise
-        except KvferryError as error:
-            self.send(number, _Tag.ERROR, write_error(error))
-        except Exception as error:
-            log.exception("internal error in %s", method.path)
-            self.send(number, _Tag.ERROR, write_error(InternalError(f"{method.method} failed", why=repr(error))))
+        except Exception as error:  # noqa: BLE001 - it is passed to the caller
+            self._send_error(number, method, error)
         finally:
             self._cancellable.pop(number, None)
 
@@ -371,6 +488,17 @@ async def serve_framed(
         server.close()
         for connection in connections:
             connection.transport.abort()
+
+
+def _open_socket(path: Path) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    try:
+        connection.setblocking(False)  # A frozen sidecar whose backlog is full would otherwise block the caller.
+        connection.connect(str(path))
+    except OSError:
+        connection.close()
+        raise
+    return connection
 
 
 def _read(wire: rpc.Wire[A], payload: bytes) -> A:

@@ -6,19 +6,21 @@ import hashlib
 import json
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import MAX_KEPT
-from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head
+from kvferry.kvstore.value_heads import MARKER_BYTES
 from kvferry.workers.client import Client
 from kvferry.workers.client.operations import Keys
 from kvferry.workers.client.sidecar.jobs import Job
+from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec
-from kvferry.workers.client.store.values import Parts
+from kvferry.workers.client.store.blocking_calls import BlockingCalls
+from kvferry.workers.client.store.value_format import hash_keys, make_seed
+from kvferry.workers.client.store.values import Copy, Parts, join_value, scatter_value, take_by_index
 from kvferry.workers.mooncake.settings import VERSIONS
 
 __all__ = ["MooncakeClient"]
@@ -35,18 +37,35 @@ class MooncakeClient(Client):
         self.follows_0_3_13 = mooncake_version == "0.3.13"
         self._values.are_immutable = True
         self._scope = hashlib.sha256(json.dumps(["mooncake", self._namespace, tenant]).encode()).digest()
+        self._marker = self._scope[:MARKER_BYTES]
+        self._seed = make_seed(self._store.spec, self._namespace)
+        self._timeout = self._jobs.get_timeout(None)
         self._lock = threading.Lock()
-        # This has the time at which each leased value was last read, oldest first.
-        self._read_at: OrderedDict[BlockKey, float] = OrderedDict()
+        # This has the time at which each value was last read. Leases that have expired are dropped from time to time.
+        self._read_at: dict[BlockKey, float] = {}
+        self._pruned_at = time.monotonic()
 
     def add(self, values: Mapping[str, Parts]) -> None:
         """Store each value, unless its key already has one, which is then leased."""
         keys = list(values)
         heads = self._hash_heads(keys)
         aliases = self._hash_aliases(keys)
-        work = partial(self._values.put_parts, heads, list(values.values()), "", 0.0, keeps_old=True, aliases=aliases)
-        kept = Job(self._jobs, "put", work, None).result()
-        if not self.follows_0_3_13:
+        parts = list(values.values())
+        kept: list[BlockKey] = []
+        if (channels := self._get_channels(changes=True)) is not None:
+            new = self._values.list_new(channels.attachment, heads, parts, aliases)
+            with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+                refused = calls.write(new)
+                found = calls.read(tuple([value.head for value in refused]), None, 0.0) if refused else {}
+            kept += found
+            left = [value for value in refused if value.head not in found]  # What is left of their old values must be removed.
+            heads = [value.head for value in left]
+            parts = [value.parts for value in left]
+            aliases = [BlockKey(value.alias) for value in left if value.alias]
+        if heads or channels is None:
+            work = partial(self._values.put_parts, heads, parts, "", 0.0, keeps_old=True, aliases=aliases)
+            kept += Job(self._jobs, "put", work, None).result()
+        if kept and not self.follows_0_3_13:
             self._lease(kept, [True] * len(kept))
 
     def read(self, key: str) -> bytes | None:
@@ -55,57 +74,83 @@ class MooncakeClient(Client):
 
     def read_batch(self, keys: Keys) -> list[bytes | None]:
         """Return each value, and lease it."""
-        values = self.get_values(keys)
-        self._lease(self._hash_heads(keys), values)
+        heads = self._hash_heads(keys)
+        values: list[bytes | None] = [None] * len(heads)
+        self._read("get_values", heads, partial(join_value, values), 0.0)
         return values
 
     def read_into(self, keys: Keys, outs: Sequence[Parts], fits: Callable[[int, int], bool]) -> list[int | None]:
         """Return the result of :meth:`Values.get_parts`, and lease the values."""
-        heads = self._hash_heads(keys)
-        sizes = Job(self._jobs, "get", partial(self._values.get_parts, heads, outs, fits), None).result()
-        self._lease(heads, sizes)
-        return sizes
+        return self._read("get", self._hash_heads(keys), partial(scatter_value, outs, fits), 0.0)
 
     def find(self, keys: Keys) -> list[int | None]:
         """Return each value's size, and lease it. The sidecar also retains it, because engines count on the read that follows."""
-        heads = self._hash_heads(keys)
-        sizes = Job(self._jobs, "lookup", partial(self._values.lookup, heads, _LEASE_SECONDS), None).result()
-        self._lease(heads, sizes)
-        return sizes
+        return self._read("lookup", self._hash_heads(keys), None, _LEASE_SECONDS)
 
     def remove(self, key: str, *, keeps_leased: bool) -> bool | None:
         """Delete a value, and return whether the sidecar had it. Return None if a lease still protects it."""
         [head] = self._hash_heads([key])
         with self._lock:
-            self._expire_leases()
-            if keeps_leased and head in self._read_at:
+            if keeps_leased and head in self._read_at and self._read_at[head] > time.monotonic() - _LEASE_SECONDS:
                 return None
             self._read_at.pop(head, None)
-        return self.delete_value(key)
+        if (channels := self._get_channels(changes=True)) is None:
+            return self.delete_value(key)
+        with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+            deleted = calls.delete((head, *self._hash_aliases([key])))
+        if not deleted.is_done:
+            self.delete_value(key)
+        return bool(deleted.found[0])
 
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
         """Remove this tenant's values from the fleet. Return how many this sidecar had, and False, as no peer has any left."""
         with self._lock:
-            self._expire_leases()
+            self._prune_leases()
             if not keeps_leased:
                 self._read_at.clear()
-            kept = list(self._read_at)[-MAX_KEPT:]
-        work = partial(self._values.remove_all, self._scope[:MARKER_BYTES], kept)
+            kept = sorted(self._read_at, key=self._read_at.__getitem__)[-MAX_KEPT:]
+        work = partial(self._values.remove_all, self._marker, kept)
         return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 
+    def _read(self, what: str, heads: list[BlockKey], copy: Copy | None, retention: float) -> list[int | None]:
+        """Do :meth:`Values.read`, and lease the values."""
+        if (channels := self._get_channels(changes=False)) is None:
+            sizes = Job(self._jobs, what, partial(self._values.read, heads, copy, retention), None).result()
+        else:
+            with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+                found = calls.read(tuple(dict.fromkeys(heads)), copy and take_by_index(heads, copy), retention)
+            sizes = list(map(found.get, heads))
+        self._lease(heads, sizes)
+        return sizes
+
+    def _get_channels(self, *, changes: bool) -> ThreadChannels | None:
+        """Return the channels for calls on this thread, or None if the event loop must first attach or wait for the disk."""
+        channels = self._store.thread_channels
+        if channels is None or not channels.is_open or (changes and not self._values.may_change(channels.attachment)):
+            return None
+        return channels
+
     def _hash_for(self, spec: KVSpec, keys: Keys) -> list[BlockKey]:
-        scoped = [self._scope + head for head in super()._hash_for(spec, keys)]
-        return [mark_head(head, self._scope[:MARKER_BYTES]) for head in super()._hash_for(spec, scoped)]
+        seed = self._seed if spec is self._store.spec else make_seed(spec, self._namespace)
+        return hash_keys(seed + self._scope, hash_keys(seed, keys), self._marker)
+
+    def _hash_heads(self, keys: Keys) -> list[BlockKey]:
+        return self._hash_for(self._store.spec, keys)
 
     def _lease(self, heads: Sequence[BlockKey], results: Sequence[object]) -> None:
+        """Begin a lease for each head with a result, and end those of the others."""
         with self._lock:
-            self._expire_leases()
             now = time.monotonic()
+            read_at = self._read_at
             for head, result in zip(heads, results, strict=True):
-                self._read_at.pop(head, None)
                 if result is not None:
-                    self._read_at[head] = now
+                    read_at[head] = now
+                elif head in read_at:
+                    del read_at[head]
+            if now - self._pruned_at > _LEASE_SECONDS:
+                self._prune_leases()
 
-    def _expire_leases(self) -> None:
-        while self._read_at and next(iter(self._read_at.values())) <= time.monotonic() - _LEASE_SECONDS:
-            self._read_at.popitem(last=False)
+    def _prune_leases(self) -> None:
+        self._pruned_at = time.monotonic()
+        expired_at = self._pruned_at - _LEASE_SECONDS
+        self._read_at = {head: read_at for head, read_at in self._read_at.items() if read_at > expired_at}

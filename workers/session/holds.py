@@ -28,6 +28,8 @@ _RETRY_SECONDS = 0.02
 # The timeout of RPCs that reserve, read or release blocks. It is longer than the 4 s that the sidecar may spend fetching blocks
 # from slower tiers, and shorter than the gRPC keepalive timeout.
 _CALL_SECONDS = 6.0
+VALUE_CALL_SECONDS = 2 * _CALL_SECONDS
+"""The timeout of an RPC that reads a batch of values."""
 # The timeout for fetching blocks from a given peer. It exceeds the sidecar's own, so that the sidecar's expires first.
 _PULL_SECONDS = 20.0
 
@@ -150,7 +152,7 @@ class Hold:
     async def lease_values(self, *, only_sizes: bool) -> tuple[int, ...]:
         """Hold values whose heads are ``self.keys`` for reading. Return each one's size, or a code of ``value_batches``."""
         request = LeaseValues(self._owner, self.keys, self._namespace, self._retention_seconds, only_sizes)
-        return self._keep(await self._ask_until_admitted(api.LEASE_VALUES, request, 2 * _CALL_SECONDS))
+        return self._keep(await self._ask_until_admitted(api.LEASE_VALUES, request, VALUE_CALL_SECONDS))
 
     async def reserve_values(self, sizes: Sequence[int], key_salt: str) -> tuple[int, ...]:
         """Reserve blocks for values whose heads are ``self.keys``. Return each one's size, or a code of ``value_batches``."""

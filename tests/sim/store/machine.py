@@ -120,6 +120,58 @@ class _Pipe:
             self._protocol.buffer_updated(len(data))
 
 
+class _BlockingSocket:
+    """The socket of a simulated thread, as the protocol of a ``_Pipe``."""
+
+    def __init__(self, loop):
+        self._loop = loop
+        self._buffer = bytearray(1 << 16)
+        self._received = b""
+        self._is_lost = False
+        self._seconds = None
+        self._wake = lambda: None
+
+    def connection_made(self, pipe):
+        self._pipe = pipe
+
+    def connection_lost(self, _):
+        self._is_lost = True
+        self._wake()
+
+    def get_buffer(self, _):
+        return self._buffer
+
+    def buffer_updated(self, nbytes):
+        self._received += self._buffer[:nbytes]
+        self._wake()
+
+    def settimeout(self, seconds):
+        self._seconds = seconds
+
+    def sendall(self, data, _):
+        if self._pipe.is_closing():
+            raise BrokenPipeError
+        self._pipe.write(data)
+
+    def recv(self, _):
+        def register(wake):
+            self._wake = wake
+            self._loop.call_later(self._seconds, wake)
+
+        if not self._received and not self._is_lost:
+            self._loop.block(register)
+        if not self._received and not self._is_lost:
+            raise TimeoutError
+        received, self._received = self._received, b""
+        return received
+
+    def shutdown(self, _):
+        self._pipe.abort()
+
+    def close(self):
+        self._pipe.abort()
+
+
 class _Transport(SimTransport):
     """Finds a pool by its node name, because the pools of a sidecar have one data address."""
 
@@ -197,6 +249,8 @@ class Machine:
             (arenas, "socket", SimpleNamespace(**{**vars(socket), "socket": self._connect_memory})),
             (arenas, "Arena", partial(self._map, arenas.Arena)),
             (framed.FramedChannel, "try_connect", self._connect_framed),
+            (framed, "_open_socket", self._open_blocking),
+            (sys.modules.get("kvferry.workers.client.store.blocking_calls"), "sleep", lambda _: loop.pause(0.2)),
             (rpc, "connect", self.net.connect),
             (rpc, "new_server", self._create_server),
             (rpc, "bind", lambda server, address, *_, **__: server.bind(address)),
@@ -345,6 +399,16 @@ class Machine:
         theirs = _Pipe(self.net, process, serve())
         ours.other, theirs.other = theirs, ours
         return channel
+
+    def _open_blocking(self, path):
+        process, serve = self._listeners[str(path.parent)]
+        if process.life is Life.DEAD:
+            raise ConnectionRefusedError
+        connection = _BlockingSocket(self._loop)
+        ours = _Pipe(self.net, current(), connection)
+        theirs = _Pipe(self.net, process, serve())
+        ours.other, theirs.other = theirs, ours
+        return connection
 
     async def _create_server(self, services, *_, **__):
         def bind(address):

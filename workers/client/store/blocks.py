@@ -35,6 +35,7 @@ from kvferry.types import BlockId, OwnerId, Role
 from kvferry.workers.client.memory.arrays import Array, view_as
 from kvferry.workers.client.memory.tensors import KVTensors
 from kvferry.workers.client.sidecar.session import Context, PoolSession
+from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec, is_foreign
 from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.client.store.value_format import VALUES_MODEL
@@ -53,7 +54,7 @@ MAX_KEYS = 1 << 17  # The maximum number of block keys in one RPC to the sidecar
 _MAX_INLINE_BYTES = 8 << 20
 # A read that takes longer than this asks the sidecar to confirm that its blocks were still protected from eviction. The sidecar
 # drops a client that stalls for several seconds, and may then reuse the blocks.
-_MAX_UNCONFIRMED_SECONDS = 1.0
+MAX_UNCONFIRMED_SECONDS = 1.0
 _RETRY_SECONDS = 0.2
 
 
@@ -98,6 +99,9 @@ class StoreSession(PoolSession):
 
     Each read sends ``token_salt``, the salt with which the client hashes tokens into block keys. The sidecar needs it to let
     operators look up stored prompts, including those from the client's earlier runs.
+
+    Attributes:
+        thread_channels: The latest attachment's connections for other threads, if its sidecar serves batches of values.
     """
 
     _wants_framed = True
@@ -116,6 +120,8 @@ class StoreSession(PoolSession):
         self._namespace = namespace
         self._replaces = replaces
         self._sharing = sharing
+        self._pool_dir = context.socket_dir
+        self.thread_channels: ThreadChannels | None = None
 
     async def is_shared(self) -> bool:
         """Wait until the sidecar is up, and return whether this rank shares a store pool with others. This does not attach."""
@@ -170,7 +176,21 @@ class StoreSession(PoolSession):
         pool = await request_pool(socket_dir, api.OPEN_POOL, request)
         if not self._replaces:
             _require_same_format(self.worker, pool)
-        return socket_dir / pool.name
+        self._pool_dir = socket_dir / pool.name
+        return self._pool_dir
+
+    async def on_attached(self, attachment: Attachment) -> None:
+        await super().on_attached(attachment)
+        if attachment.framed is not None and attachment.attached.batches_values:
+            self.thread_channels = ThreadChannels(self.context.jobs, attachment, self._pool_dir)
+
+    async def leave_arena(self) -> None:
+        if self.thread_channels is not None:
+            await self.thread_channels.close()
+
+    async def close(self) -> None:
+        await self.leave_arena()
+        await super().close()
 
     # The parameter of on_lost() must stay named ``error``, because callers of earlier kvferry versions may pass it by keyword.
     async def on_lost(self, error: PeerUnavailableError) -> None:
@@ -288,7 +308,7 @@ async def confirm_read(hold: Hold, started: float) -> None:
 
     The sidecar is asked only if the read, which began at the monotonic time ``started``, was slow enough for that to happen.
     """
-    if time.monotonic() - started > _MAX_UNCONFIRMED_SECONDS:
+    if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:
         await hold.release()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -22,6 +22,9 @@ Parts = Sequence[Bytes]
 
 Views = list[memoryview]
 """The ranges of pool memory that, concatenated, form one value."""
+
+Take = Callable[[BlockKey, Views, int], None]
+"""Gets the head, the bytes and the size of a value while the sidecar holds it."""
 
 
 class NewValue(NamedTuple):
@@ -55,6 +58,13 @@ def list_views(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: 
         views.append(memory[start : start + num_left])
         located.append(views)
     return located
+
+
+def read_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: Mapping[BlockKey, int], take: Take) -> None:
+    """Pass each value to ``take``. ``sizes`` has the head and the size of those that occupy ``blocks`` one after another."""
+    located = list_views(pool, block_bytes, blocks, list(sizes.values()))
+    for (head, nbytes), views in zip(sizes.items(), located, strict=True):
+        take(head, views, nbytes)
 
 
 def write_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], values: Sequence[NewValue], nonce: bytes) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -15,16 +15,13 @@ from kvferry.kvstore.value_batches import DEFERRED, EXISTS, MAX_VALUES
 from kvferry.kvstore.value_heads import NONCE_BYTES
 from kvferry.types import BlockId
 from kvferry.workers.client.store.blocks import StoreSession, confirm_read, run_copy
-from kvferry.workers.client.store.value_blocks import NewValue, Views, list_views, write_values
+from kvferry.workers.client.store.value_blocks import NewValue, Take, read_values, write_values
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import run_windowed
 
 T = TypeVar("T")
 
-Take = Callable[[BlockKey, Views, int], None]
-"""Gets the head, the bytes and the size of a value while the sidecar holds it."""
-
-_RETRY_SECONDS = 0.02
+RETRY_SECONDS = 0.02
 
 
 @dataclass
@@ -51,9 +48,9 @@ class ValueCalls:
                 sizes.update(hits)
                 batch = [head for head, result in zip(batch, results, strict=True) if result == DEFERRED]
                 if len(batch) == len(results):
-                    await asyncio.sleep(_RETRY_SECONDS)
+                    await asyncio.sleep(RETRY_SECONDS)
 
-        await run_windowed(read_batch, _split(heads))
+        await run_windowed(read_batch, split_batches(heads))
         return sizes
 
     async def write(self, values: Sequence[NewValue], key_salt: str) -> list[NewValue]:
@@ -71,7 +68,7 @@ class ValueCalls:
                 refused.update(value.head for value, result in zip(batch, results, strict=True) if result == EXISTS)
                 batch = [value for value, result in zip(batch, results, strict=True) if result == DEFERRED]
 
-        await run_windowed(write_batch, _split(values))
+        await run_windowed(write_batch, split_batches(values))
         return [value for value in values if value.head in refused]
 
     async def copy_in(self, blocks: Sequence[BlockId], values: Sequence[NewValue], nonce: bytes) -> None:
@@ -80,14 +77,11 @@ class ValueCalls:
         await run_copy(copy, len(blocks) * block_bytes)
 
     async def copy_out(self, blocks: Sequence[BlockId], sizes: dict[BlockKey, int], take: Take) -> None:
-        def copy() -> None:
-            block_bytes = self.attachment.attached.layout.block_bytes
-            located = list_views(self.attachment.arena.array, block_bytes, blocks, list(sizes.values()))
-            for (head, nbytes), views in zip(sizes.items(), located, strict=True):
-                take(head, views, nbytes)
-
-        await run_copy(copy, sum(sizes.values()))
+        block_bytes = self.attachment.attached.layout.block_bytes
+        await run_copy(partial(read_values, self.attachment.arena.array, block_bytes, blocks, sizes, take), sum(sizes.values()))
 
 
-def _split(items: Sequence[T]) -> list[Sequence[T]]:
+def split_batches(items: Sequence[T]) -> list[Sequence[T]]:
+    if len(items) <= MAX_VALUES:
+        return [items]
     return [items[first : first + MAX_VALUES] for first in range(0, len(items), MAX_VALUES)]

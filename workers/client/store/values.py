@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable, Collection, Container, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import repeat
 from typing import Any, TypeVar
 
@@ -19,7 +20,7 @@ from kvferry.kvstore.value_batches import MAX_VALUES
 from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, count_max_keys, probe
-from kvferry.workers.client.store.value_blocks import NewValue, Parts, Views, copy_views
+from kvferry.workers.client.store.value_blocks import NewValue, Parts, Take, Views, copy_views
 from kvferry.workers.client.store.value_calls import ValueCalls
 from kvferry.workers.client.store.value_format import HEADER_BYTES
 from kvferry.workers.device.pages import Bytes
@@ -28,6 +29,9 @@ from kvferry.workers.session.attachment import Attachment
 __all__ = ["Parts", "Values", "count_bytes"]
 
 T = TypeVar("T")
+
+Copy = Callable[[int, Views, int], None]
+"""Gets a value's index in the request, its bytes and its size while the sidecar holds it."""
 
 # The maximum number of keys per delete RPC. It keeps each RPC short, because deleting may have to wait for disk I/O.
 _MAX_DELETES = 256
@@ -87,15 +91,9 @@ class Values:
         If ``keeps_old`` is set, a key whose existing value is fully stored is not overwritten. Returns those keys.
         """
         attachment = await self._store.use()
-        max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
-        sizes = list(map(count_bytes, values))
-        if (nbytes := max(sizes, default=0)) > max_bytes:
-            hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
-            raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
+        pending = self.list_new(attachment, heads, values, aliases)
         await self._wait_for_disk(attachment)
         calls = self._make_calls(attachment, retention)
-        listed = map(NewValue, heads, values, sizes, aliases or repeat(b""), repeat(self.are_immutable))
-        pending = list(dict(zip(heads, listed, strict=True)).values())
         kept: dict[BlockKey, int] = {}
         while pending := await calls.write(pending, key_salt):
             if keeps_old:
@@ -104,13 +102,25 @@ class Values:
             await _remove(attachment, [value.head for value in pending], is_strict=False)
         return list(kept)
 
+    def list_new(
+        self, attachment: Attachment, heads: Sequence[BlockKey], values: Sequence[Parts], aliases: Sequence[BlockKey]
+    ) -> list[NewValue]:
+        """Return the last value of each head. Raises ContextLengthError if one is too large. Any thread may call this."""
+        max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
+        sizes = list(map(count_bytes, values))
+        if (nbytes := max(sizes, default=0)) > max_bytes:
+            hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
+            raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
+        listed = map(NewValue, heads, values, sizes, aliases or repeat(b""), repeat(self.are_immutable))
+        return list(dict(zip(heads, listed, strict=True)).values())
+
+    def may_change(self, attachment: Attachment) -> bool:
+        """Return whether a put or delete need not wait for the sidecar's disk to open. Any thread may call this."""
+        return self._with_open_disk is attachment.attached
+
     async def get(self, heads: Sequence[BlockKey], retention: float) -> list[bytes | None]:
         values: list[bytes | None] = [None] * len(heads)
-
-        def join(index: int, views: Views, _: int) -> None:
-            values[index] = b"".join(views)
-
-        await self._read(heads, join, retention)
+        await self.read(heads, partial(join_value, values), retention)
         return values
 
     async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
@@ -125,7 +135,7 @@ class Values:
                 raise InvalidRequestError(f"value {index} has {nbytes} bytes, but its buffer has only {room}", field="out")
             copy_views([outs[index].data], views)
 
-        return await self._read(heads, copy, retention)
+        return await self.read(heads, copy, retention)
 
     async def get_parts(
         self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
@@ -134,17 +144,16 @@ class Values:
 
         A value is copied only if ``fits(value size, total size of its buffers)`` is true.
         """
-
-        def copy(index: int, views: Views, nbytes: int) -> None:
-            if fits(nbytes, count_bytes(outs[index])):
-                copy_views([part.data for part in outs[index]], views)
-
-        return await self._read(heads, copy, 0.0)
+        return await self.read(heads, partial(scatter_value, outs, fits), 0.0)
 
     async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
         """Fetch each value into the sidecar's memory, and return its size in bytes, or None on a miss."""
+        return await self.read(heads, None, retention)
+
+    async def read(self, heads: Sequence[BlockKey], copy: Copy | None, retention: float) -> list[int | None]:
+        """Pass each stored value to ``copy``, if given. Return each size, or None for a miss."""
         calls = self._make_calls(await self._store.use(), retention)
-        sizes = await calls.read(list(dict.fromkeys(heads)), None)
+        sizes = await calls.read(list(dict.fromkeys(heads)), copy and take_by_index(heads, copy))
         return list(map(sizes.get, heads))
 
     async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
@@ -204,26 +213,10 @@ class Values:
         While the sidecar's disk tier is opening, the lookup RPC reports the blocks on disk as missing, whereas the delete RPC
         waits. So before a session's first lookup, this sends an empty delete, purely to wait for the disk.
         """
-        if self._with_open_disk != attachment.attached:
+        if not self.may_change(attachment):
             with suppress(PeerUnavailableError):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, ())
             self._with_open_disk = attachment.attached
-
-    async def _read(
-        self, heads: Sequence[BlockKey], take: Callable[[int, Views, int], None], retention: float
-    ) -> list[int | None]:
-        """Call ``take`` with the index, the bytes and the size of each stored value. Return each size, or None for a miss."""
-        indices: dict[BlockKey, list[int]] = {}
-        for index, head in enumerate(heads):
-            indices.setdefault(head, []).append(index)
-
-        def take_each(head: BlockKey, views: Views, nbytes: int) -> None:
-            for index in indices[head]:
-                take(index, views, nbytes)
-
-        calls = self._make_calls(await self._store.use(), retention)
-        sizes = await calls.read(list(indices), take_each)
-        return list(map(sizes.get, heads))
 
     def _make_calls(self, attachment: Attachment, retention: float) -> ValueCalls:
         kind = ValueCalls if attachment.attached.batches_values else SingleValueCalls
@@ -232,6 +225,28 @@ class Values:
 
 def count_bytes(parts: Parts) -> int:
     return len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
+
+
+def join_value(values: list[bytes | None], index: int, views: Views, _: int) -> None:
+    values[index] = b"".join(views)
+
+
+def scatter_value(outs: Sequence[Parts], fits: Callable[[int, int], bool], index: int, views: Views, nbytes: int) -> None:
+    if fits(nbytes, count_bytes(outs[index])):
+        copy_views([part.data for part in outs[index]], views)
+
+
+def take_by_index(heads: Sequence[BlockKey], copy: Copy) -> Take:
+    """Return a function that passes a value to ``copy`` once for each index at which ``heads`` has it."""
+    indices: dict[BlockKey, list[int]] = {}
+    for index, head in enumerate(heads):
+        indices.setdefault(head, []).append(index)
+
+    def take(head: BlockKey, views: Views, nbytes: int) -> None:
+        for index in indices[head]:
+            copy(index, views, nbytes)
+
+    return take
 
 
 async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:

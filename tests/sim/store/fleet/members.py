@@ -132,6 +132,13 @@ class MooncakeProgram(FleetClient):
 
     put_kind = "add"
 
+    def __init__(self, world, *arguments):
+        super().__init__(world, *arguments)
+        self._looks_up_first = world.plan.seed % 13 < 6
+
+    async def get(self, key):
+        return await self._batches.call(self._get_values, key)
+
     async def delete(self, key):
         code = await asyncio.to_thread(self._store.remove, key, force=True)
         if code not in (0, _OBJECT_NOT_FOUND):
@@ -139,6 +146,12 @@ class MooncakeProgram(FleetClient):
 
     async def remove_all(self):
         await asyncio.to_thread(self._store.remove_all, force=True)  # A second put leases its key.
+
+    async def _get_values(self, keys):
+        """In some runs, look the values up first, as engines do. A value that the lookup misses then counts as a miss."""
+        sizes = await asyncio.to_thread(self.client.find, keys) if self._looks_up_first else [True] * len(keys)
+        values = await asyncio.to_thread(self.client.read_batch, keys)
+        return [size and value for size, value in zip(sizes, values, strict=True)]
 
     async def _put_values(self, keys, values):
         store = self._store
