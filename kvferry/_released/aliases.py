@@ -747,9 +747,29 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
 
 _Members = dict[str, dict[str, str]]
 
+_POOL_MEMBERS = {"receive": "holds.receive", "require_allocator": "state.require_allocator", "sweep": "holds.sweep"}
+
 # "new.module": {"NewClass": {"old_member": "new_member", "method(old_parameter)": "new_parameter"}}. A new member may be a
 # dotted path. The old spellings exist under every import path, because callers also get instances from other modules.
 RENAMED_MEMBERS: dict[str, _Members] = {
+    "kvferry.kvstore.daemon.pools.base": {"BasePool": _POOL_MEMBERS},
+    "kvferry.kvstore.daemon.cache.pool": {
+        "CachePool": {
+            **_POOL_MEMBERS,
+            "delete": "deleter.delete",
+            "discard": "gate.discard_all",
+            "is_being_deleted": "deleter.is_being_deleted",
+            "is_dead": "gate.is_dead",
+            "lease": "holds.lease",
+            "note_salt": "links.note_salt",
+            "note_write_salt": "links.note_write_salt",
+            "omit_being_deleted": "deleter.omit_being_deleted",
+            "open_grant": "holds.open_grant",
+            "probe": "gate.probe",
+            "retain": "holds.retain",
+            "retire_head": "deleter.retire_head",
+        }
+    },
     "kvferry.kvstore.daemon.transfers.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
     "kvferry.kvstore.daemon.blocks.ledger": {"Quarantines": {"tell": "log_new"}},
     "kvferry.kvstore.daemon.replication.read_server": {"Relay": {"came": "on_progress"}},
@@ -857,7 +877,10 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
 
 # The same for the sidecar's code that took a whole pool as ``node``.
 _POOL_POSITIONS: dict[str, dict[str, int]] = {
+    "kvferry.kvstore.daemon.cache.joint_writes": {"JointWrites": 0},
     "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": 0},
+    "kvferry.kvstore.daemon.tiers.prefetcher": {"Prefetcher": 0},
+    "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": 0},
     "kvferry.kvstore.daemon.tiers.shards.source": {"ShardSource": 0},
 }
 

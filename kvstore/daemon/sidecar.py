@@ -443,7 +443,7 @@ class Sidecar:
             stack.push_async_callback(node.close)
             node.stalls = self._stalls
             if isinstance(node, CachePool):
-                node.max_retention_seconds = config.max_retention
+                node.holds.max_retention_seconds = config.max_retention
                 if purpose.caches_kv:
                     self._ordering.add_pool(node)
             directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())

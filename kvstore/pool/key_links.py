@@ -12,12 +12,14 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.common.protocol.client_salts import is_client_salt
+from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey
 from kvferry.kvstore.pool.key_map import create_key_map
 
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
+_MAX_CLIENT_SALTS = 16
 # Each rank has its own key for the same block, and a table links those keys. Only above this size does the table drop its oldest
 # entries for blocks that are not stored. That gives a block, whose entry is added at lookup, time to be computed and stored.
 _MIN_LINKS = 1 << 16
@@ -54,10 +56,30 @@ class KeyLinks:
     def __init__(self, is_stored: Callable[[BlockKey], bool] = lambda _: False) -> None:
         self.is_stored = is_stored
         self.salt = ""
+        self._client_salts: tuple[str, ...] = ()
+        self._next_salt = ""  # The salt of an SGLang instance's current weights, until it stores a block.
         self._group = RankGroup()
         self._rank = 0
         self._rank_keys = create_key_map()
         self._engine_hashes = create_key_map(_ENGINE_HASH_BYTES)
+
+    @property
+    def client_salts(self) -> tuple[str, ...]:
+        """The salts that clients have used or announced, newest first."""
+        return (self._next_salt, *self._client_salts) if self._next_salt else self._client_salts
+
+    def note_salt(self, salt: str) -> None:
+        """Remember the salt that a client hashes into its block keys, so that operators can look up its prompts by token IDs."""
+        if salt.startswith(NAMED_SALT):
+            self._next_salt = salt
+        elif salt not in self._client_salts and is_client_salt(salt):
+            self._client_salts = (salt, *self._client_salts)[:_MAX_CLIENT_SALTS]
+
+    def note_write_salt(self, salt: str) -> None:
+        """Remember the salt of the latest write, which replaces one that an engine has only announced."""
+        self.note_salt(salt)
+        self.salt = salt
+        self._next_salt = ""
 
     def join(self, group: RankGroup, local_rank: int, tp_size: int) -> None:
         self._group = group

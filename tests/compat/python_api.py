@@ -11,7 +11,6 @@ import importlib
 import inspect
 import re
 import sys
-import typing
 from operator import attrgetter
 from pathlib import Path
 from unittest import mock
@@ -63,7 +62,14 @@ def _resolve_renames(cls, members):
             members[key] = re.sub(rf"\b{new}\b", parameter, members[key])
         elif member in members and f"{cls.__name__}.{member}" not in _CALLBACKS:
             owner, _, name = new.rpartition(".")
-            members[member] = (describe(typing.get_type_hints(cls)[owner]) if owner else members).get(name, "missing")
+            members[member] = (describe(_find_type(cls, owner)) if owner else members).get(name, "missing")
+
+
+def _find_type(cls, attribute):
+    """Return the class of an attribute. Other annotations of ``cls`` may name types that only a type checker imports."""
+    base = next(each for each in cls.__mro__ if attribute in inspect.get_annotations(each))
+    annotation = inspect.get_annotations(base)[attribute]
+    return getattr(sys.modules[base.__module__], annotation) if isinstance(annotation, str) else annotation
 
 
 def format_signature(value):

@@ -16,7 +16,7 @@ from kvferry.common.logs import shown
 from kvferry.control import Acquired, ReservePart
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.types import OwnerId
 
 __all__ = ["JointWrites"]
@@ -51,13 +51,11 @@ class _Write:
 class JointWrites:
     """Tracks unfinished writes in which several ranks each store their KV shard in the same blocks. Event loop only.
 
-    Args:
-        node: The pool that contains the blocks.
-        release: Frees the blocks that were reserved under a given ID.
+    ``release`` frees the blocks that were reserved under a given ID.
     """
 
-    def __init__(self, node: CachePool, release: Callable[[OwnerId], None]) -> None:
-        self._node = node
+    def __init__(self, release: Callable[[OwnerId], None], *, state: PoolState) -> None:
+        self._state = state
         self._release = release
         # The unfinished writes, by their block keys. Each entry is a list, because two engines may store the same blocks at once.
         self._by_keys: dict[tuple[BlockKey, ...], list[_Write]] = {}
@@ -113,7 +111,7 @@ class JointWrites:
             self._end(write)
 
     def _open(self, request: ReservePart) -> _Write:
-        store = self._node.generation.store
+        store = self._state.generation.store
         owner = OwnerId(f"joint-{next(self._numbers)}/writing")
         reserved = store.acquire(owner, request.keys, len(request.keys), request.namespace)
         write = _Write(owner, store, request, reserved, set(range(request.num_parts)))
@@ -126,12 +124,12 @@ class JointWrites:
 
         The pool frees them when its last worker detaches.
         """
-        return self._node.serves(write.store) and bool(write.store.blocks_of(write.owner))
+        return self._state.serves(write.store) and bool(write.store.blocks_of(write.owner))
 
     def _expire(self, write: _Write) -> None:
         if not self._has_warned:
             self._has_warned = True
-            log.warning("discarding blocks that only some ranks wrote: %s", shown(pool=self._node.address))
+            log.warning("discarding blocks that only some ranks wrote: %s", shown(pool=self._state.address))
         self._end(write)
 
     def _end(self, write: _Write) -> None:

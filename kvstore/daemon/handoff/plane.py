@@ -86,7 +86,7 @@ class PoolPlane:
         device = self._session.find_device(view)[1] if on_device else None
         once = threading.Lock()
         store = device or self._generation.store
-        target = device or pool
+        target = device or pool.holds
         try:
             if not wanted.timeout_seconds >= 0:
                 raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")

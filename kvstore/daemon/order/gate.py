@@ -107,6 +107,12 @@ class Gate:
             return False
         return disk.may_have(head) or store.count_prefix((head,)) > 0
 
+    def probe(self, keys: Sequence[BlockKey]) -> list[bool]:
+        """Return whether each block is in memory or on an open disk."""
+        disk = (self.disk.index() if self.disk else None) or ()
+        found = self._state.last_generation.store.find(keys)
+        return [block is not None or key in disk for key, block in zip(keys, found, strict=True)]
+
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Do :meth:`stamp_puts` for one value, unless the pool has not cached its first block, ``block``."""
         return self._state.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))

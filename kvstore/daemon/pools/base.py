@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.refusals import Refusals
-from kvferry.common.supervisor import essential
-from kvferry.common.waiting import wait_for_event
-from kvferry.control import Attached, Receive
+from kvferry.control import Attached
 from kvferry.errors import (
     ConfigError,
     KvferryError,
@@ -25,12 +22,13 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.handoff import DataEndpoint, Grant
+from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks.growth import Growth
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.mappings import Mappings
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState, WorkerSession
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -49,13 +47,10 @@ __all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
 
 log = logging.getLogger(__name__)
 
+_MAX_BLOCKS = (1 << 31) - 2  # The native core numbers blocks with 32-bit integers.
 # How long a closing pool waits for its aborted transfers to end, and for each thread that sends a worker's KV to exit. Those
 # threads never block on a send, so they exit quickly.
-_MAX_BLOCKS = (1 << 31) - 2  # The native core numbers blocks with 32-bit integers.
 _JOIN_SECONDS = 1.0
-# The longest interval between checks for expired transfers and cached blocks. Periodic checks are needed because releasing a
-# block can start its TTL without waking the task that checks.
-_SWEEP_SECONDS = 5.0
 
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
 
@@ -172,6 +167,8 @@ class BasePool:
     annotate: Callable[[NodeInfo], NodeInfo] = lambda info: info
     on_sent: SendObserver = lambda traffic, report, error: None
     on_received: Callable[[KvferryError | None], None] = lambda error: None
+    state: PoolState = field(init=False)
+    holds: Holds = field(init=False)
 
     def __post_init__(self) -> None:
         self.lookups = Lookups(self.clock)
@@ -190,6 +187,7 @@ class BasePool:
         self.changed = asyncio.Event()
         self.drained = asyncio.Event()
         self.state = PoolState(self.address)
+        self.holds = Holds(self.state, self.lifecycle, self.clock, self.pushes.owners)
         # The future of the background work in progress, which either cleans up after the previous model or grows the pool's
         # memory.
         self._pending: asyncio.Future[None] | None = None
@@ -200,9 +198,6 @@ class BasePool:
         # Each worker reports its written KV pages through a shared-memory ring, which a reader thread consumes. These are the
         # readers of workers that have detached. They stay here until their threads exit, so that closing the pool can join them.
         self._closed_readers: list[DoorbellReader] = []
-        # Wakes the task that frees the blocks of expired incoming transfers and read leases.
-        self._new_deadline = asyncio.Event()
-        self._next_sweep = -math.inf
 
     def describe(self) -> NodeInfo:
         """Return the entry that announces this pool to routers and peers in the cluster's node directory."""
@@ -281,7 +276,7 @@ class BasePool:
 
     def require_vacant(self) -> None:
         """Raise OverloadedError if a worker is attached, or PeerUnavailableError if the node is draining."""
-        self._require_not_draining(Stage.ATTACH)
+        self.lifecycle.require_work(self.address, Stage.ATTACH)
         if self.state.session_or_none is not None:
             other = self.state.worker
             raise OverloadedError(
@@ -313,7 +308,7 @@ class BasePool:
         try:
             await self._prepare_generation(layout, arranged, worker)
             # Check again, because a drain may have started while the pool was being set up.
-            self._require_not_draining(Stage.ATTACH)
+            self.lifecycle.require_work(self.address, Stage.ATTACH)
         except BaseException:
             self.state.session_or_none = None
             self._close_reader(session)
@@ -340,34 +335,6 @@ class BasePool:
             self.state.generation_or_none.store.worker_left(gone)
         self.changed.set()
 
-    def require_allocator(self, *, engine: bool) -> None:
-        """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
-        if self.state.session_or_none is not None and self.state.worker.gives_blocks is not engine:
-            other = "the sidecar" if engine else "the engine"
-            raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
-
-    def receive(self, request: Receive) -> Grant:
-        """Allow a peer to write the blocks that the engine has allocated for ``request``, and return that grant. Thread-safe."""
-        self.require_allocator(engine=True)
-        grant = self.state.generation.store.receive(request)
-        self._sweep_within(request.timeout_seconds)
-        return grant
-
-    @essential("the expiry of grants and leases")
-    async def sweep(self) -> None:
-        """Free the blocks of incoming transfers and read leases as they expire, until cancelled."""
-        self._loop = asyncio.get_running_loop()
-        while True:
-            self._new_deadline.clear()
-            # A thread that adds a deadline wakes this task only if the deadline is earlier than ``_next_sweep``. The pass below
-            # may not see a deadline that is added while it runs, so set ``_next_sweep`` to infinity meanwhile, which makes every
-            # new deadline wake the task again.
-            self._next_sweep = math.inf
-            seconds = store.expire(self.pushes.owners()) if (store := self.state.store_or_none) else None
-            seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)
-            self._next_sweep = self.clock.now() + seconds
-            await wait_for_event(self._new_deadline, seconds)
-
     async def close(self) -> None:
         """Close the pool's block store and links, and join the threads that read workers' reports of written pages."""
         if self.state.generation_or_none is not None:
@@ -383,20 +350,6 @@ class BasePool:
         for reader in self._closed_readers:
             await asyncio.to_thread(reader.join, _JOIN_SECONDS)
         self.state.generation_or_none = None
-
-    def _sweep_within(self, seconds: float) -> None:
-        """Wake the task that expires transfers and leases, unless it will run within ``seconds`` anyway. Thread-safe."""
-        if self.clock.now() + seconds < self._next_sweep:
-            self._loop.call_soon_threadsafe(self._new_deadline.set)
-
-    def _require_not_draining(self, stage: Stage) -> None:
-        if not self.lifecycle.takes_work:
-            raise PeerUnavailableError(
-                f"{self.address} is draining",
-                where=Where(stage=stage, peer=str(self.address)),
-                why="it accepts no new work and exits when the work in flight has finished",
-                hint="Retry elsewhere.",
-            )
 
     def _close_reader(self, session: WorkerSession) -> None:
         session.bells.close()

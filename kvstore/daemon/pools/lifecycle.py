@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from enum import Enum, auto
 
-from kvferry.errors import InternalError
+from kvferry.errors import InternalError, PeerUnavailableError, Stage, Where
 from kvferry.node import NodeState
+from kvferry.types import NodeAddress
 
 __all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Lifecycle", "NodeEvent"]
 
@@ -60,6 +61,16 @@ class Lifecycle:
     def takes_work(self) -> bool:
         """Whether the node accepts new workers, incoming transfers and copies of peers' prefixes."""
         return self._state in (NodeState.STARTING, NodeState.READY)
+
+    def require_work(self, address: NodeAddress, stage: Stage) -> None:
+        """Raise PeerUnavailableError unless the node at ``address`` accepts new work."""
+        if not self.takes_work:
+            raise PeerUnavailableError(
+                f"{address} is draining",
+                where=Where(stage=stage, peer=str(address)),
+                why="it accepts no new work and exits when the work in flight has finished",
+                hint="Retry elsewhere.",
+            )
 
     def worker_attached(self) -> None:
         self._transition(NodeEvent.WORKER_ATTACHED)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvferry.errors import KvferryError, PeerUnavailableError, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Where
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
@@ -120,6 +120,12 @@ class PoolState:
         It may not if the pool has replaced ``store``, if no engine worker is attached, or if the worker allocates blocks itself.
         """
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
+
+    def require_allocator(self, *, engine: bool) -> None:
+        """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
+        if self.session_or_none is not None and self.worker.gives_blocks is not engine:
+            other = "the sidecar" if engine else "the engine"
+            raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
 
     def _no_worker_error(self) -> PeerUnavailableError:
         return PeerUnavailableError(

@@ -167,7 +167,7 @@ class BlocksService:
         # caused by memory pressure (``Removal.NEEDED``).
         if keep_disk:
             return self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
-        return await self._node.delete(keys) if isinstance(self._node, CachePool) else 0
+        return await self._node.deleter.delete(keys) if isinstance(self._node, CachePool) else 0
 
     async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
         """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""

@@ -88,7 +88,7 @@ class PoolServices:
     async def run(self) -> None:
         """Run the background tasks until cancelled."""
         async with asyncio.TaskGroup() as group:
-            for work in (self._announcer.run(), self._node.sweep(), *(self._cache.create_work() if self._cache else ())):
+            for work in (self._announcer.run(), self._node.holds.sweep(), *(self._cache.create_work() if self._cache else ())):
                 group.create_task(work)
 
     async def flush(self, seconds: float, may_go_on: Callable[[str], bool] = lambda progress: True) -> None:
@@ -173,7 +173,7 @@ class PoolServices:
     async def _push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
         node = self._node
         session = self._node.session
-        node.require_allocator(engine=bool(opening.blocks))
+        node.state.require_allocator(engine=bool(opening.blocks))
         return await node.pushes.carry(node.generation, session.bells, opening, rpc.get_timeout(call), session.device_engine)
 
 
@@ -207,7 +207,7 @@ async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterat
     The only message is a ticket, which gives the sender this sidecar's address and permission to write the blocks. The stream
     ends when all KV has arrived, or when the blocks can no longer be written.
     """
-    grant = node.receive(request)
+    grant = node.holds.receive(request)
     store = node.generation.store
     owner = decode_owner(request.request)
     try:

@@ -6,8 +6,8 @@ One owner holds all blocks of a batch, so the pool allocates, publishes and rele
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, count
@@ -16,13 +16,13 @@ from kvferry.control import Lease
 from kvferry.errors import CancelledByCallerError, OutOfBlocksError, OverloadedError, ProtocolError
 from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.deleter import limit_removal
+from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.order.values import Found, find_values
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
-from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.value_batches import DEFERRED, EXISTS, MISSING, CommitValues, HeldValues, LeaseValues, ReserveValues
 from kvferry.kvstore.value_heads import HEADER_BYTES, count_blocks, read_keys
 from kvferry.layout import CROSS_LAYER
@@ -123,12 +123,12 @@ class ValueService:
         namespace = read.request.namespace
         store = self._require_store(owner)
         node.gate.require_caught_up()
-        found = find_values(node, node.omit_being_deleted(heads), namespace, read.room)
+        found = find_values(node, node.deleter.omit_being_deleted(heads), namespace, read.room)
         if found.whole:
             read.blocks = store.ask(lambda pool, now: pool.share_chains(owner, found.whole, now, namespace, counts=counts))
         if not read.blocks:
             return found
-        node.retain(owner, read.request.retention_seconds)
+        node.holds.retain(owner, read.request.retention_seconds)
         for keys in found.whole:
             read.sizes[keys[0]] = found.sizes[keys[0]]
         if counts:
@@ -154,7 +154,7 @@ class ValueService:
     def _list_absent(self, heads: Sequence[BlockKey]) -> list[BlockKey]:
         """Return the heads that are neither in memory nor on a disk, even one that is still opening."""
         disk = self._node.disk
-        absent = [head for head, exists in zip(heads, self._node.probe(heads), strict=True) if not exists]
+        absent = [head for head, exists in zip(heads, self._node.gate.probe(heads), strict=True) if not exists]
         return [head for head in absent if not disk.can_restore_soon(head)] if disk else absent
 
     async def _restore_each(self, read: _Read, wanted: Mapping[BlockKey, _Keys]) -> Found:
@@ -204,7 +204,7 @@ class ValueService:
         block_bytes = node.generation.store.layout.block_bytes
         sizes = []
         num_blocks = 0
-        for nbytes, exists in zip(request.sizes, node.probe(request.heads), strict=True):
+        for nbytes, exists in zip(request.sizes, node.gate.probe(request.heads), strict=True):
             num_needed = count_blocks(nbytes, block_bytes)
             if exists:
                 sizes.append(EXISTS)
@@ -218,8 +218,8 @@ class ValueService:
         with self._unless_released(owner):
             await self._prefetcher.make_room((), num_blocks)
         reserved = self._require_store(owner).acquire(owner, (), num_blocks, request.namespace)
-        node.retain(owner, request.retention_seconds)
-        node.note_write_salt(request.key_salt)
+        node.holds.retain(owner, request.retention_seconds)
+        node.links.note_write_salt(request.key_salt)
         node.lookups.note_write(request_of(owner), request.namespace)
         return HeldValues(tuple(sizes), reserved.blocks)
 
@@ -231,7 +231,7 @@ class ValueService:
         if taken := self._list_taken(request.heads):
             async with limit_removal():
                 for head in taken:
-                    await node.retire_head(head)
+                    await node.deleter.retire_head(head)
             # A version may have returned during the wait for a later head. Waiting again for that one might never end.
             taken = self._list_taken(request.heads)
         store = self._require_store(owner)
@@ -279,7 +279,7 @@ class ValueService:
     def _require_store(self, owner: OwnerId) -> Store:
         """Return the pool's blocks. Raises KvferryError if the caller has detached, or if the pool cannot have values."""
         node = self._node
-        node.require_allocator(engine=False)
+        node.state.require_allocator(engine=False)
         self._members.require(owner)
         store = node.generation.store
         if node.worker.role is not Role.STORE or store.layout.order != CROSS_LAYER or store.layout.block_bytes < HEADER_BYTES:
@@ -310,18 +310,3 @@ async def _run_copies(work: Callable[[], Coroutine[None, None, None]], num_copie
                 group.create_task(work())
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
-
-
-@asynccontextmanager
-async def limit_removal() -> AsyncIterator[None]:
-    """Raise OverloadedError if the removal of blocks within this context takes longer than RESTORE_SECONDS.
-
-    The client retries after that error. Without this limit its RPC could time out instead, which would end its session with the
-    sidecar.
-    """
-    try:
-        async with asyncio.timeout(RESTORE_SECONDS):
-            yield
-    except TimeoutError:
-        why = "the disk is opening or slow, or the blocks are in use"
-        raise OverloadedError("stored blocks cannot be removed yet", why=why, hint="Retry.") from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
+from enum import Enum
 
 from kvferry.errors import Reason
 from kvferry.node import ReadCount
@@ -154,3 +155,13 @@ class ReadCounters:
     def counts(self) -> tuple[ReadCount, ...]:
         """Return the non-zero counters in a stable order."""
         return tuple(ReadCount(*kind, self._reads[kind], self._blocks[kind]) for kind in sorted(self._reads, key=str))
+
+
+class PrefetchOutcome(Enum):
+    """How a Prefetch call ended. The values are metric labels."""
+
+    RESTORED = "restored"
+    CACHED = "cached"
+    MISSED = "missed"
+    SKIPPED = "skipped"
+    ABORTED = "aborted"

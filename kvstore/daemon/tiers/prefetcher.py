@@ -11,7 +11,9 @@ from kvferry.control import Acquire, Prefetch
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool, PrefetchOutcome
+from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.tiers.costs import PrefetchOutcome
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.types import OwnerId
 
@@ -30,8 +32,12 @@ class Prefetcher:
     it.
     """
 
-    def __init__(self, node: CachePool, restorer: Restorer) -> None:
-        self._node = node
+    def __init__(
+        self, restorer: Restorer, *, state: PoolState, lifecycle: Lifecycle, prefetches: dict[PrefetchOutcome, int]
+    ) -> None:
+        self._state = state
+        self._lifecycle = lifecycle
+        self._outcomes = prefetches
         self._restorer = restorer
         self._running: dict[asyncio.Task[None], Acquire] = {}
         self._group: asyncio.TaskGroup | None = None
@@ -52,21 +58,20 @@ class Prefetcher:
         A prefetch is only a hint, so this never fails. It loads less or nothing if memory is short or too many prefetches are
         running.
         """
-        node = self._node
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         keys = request.keys
-        if self._group is None or store is None or not node.serves(store) or not node.lifecycle.takes_work:
-            node.prefetches[PrefetchOutcome.SKIPPED] += 1
+        if self._group is None or store is None or not self._state.serves(store) or not self._lifecycle.takes_work:
+            self._outcomes[PrefetchOutcome.SKIPPED] += 1
             return
         num_cached = store.count_prefix(keys)
         if num_cached == len(keys):
-            node.prefetches[PrefetchOutcome.CACHED] += 1
+            self._outcomes[PrefetchOutcome.CACHED] += 1
             return
         room = int(store.ask(lambda pool, _: pool.num_unprotected) * _MAX_FRACTION)
         keys = keys[: num_cached + max(0, room - sum(each.blocks for each in self._running.values()))]
         is_running = any(each.keys[: len(keys)] == keys for each in self._running.values())
         if is_running or len(keys) <= num_cached or len(self._running) >= _MAX_AT_ONCE:
-            node.prefetches[PrefetchOutcome.SKIPPED] += 1
+            self._outcomes[PrefetchOutcome.SKIPPED] += 1
             return
         owner = OwnerId(f"prefetch-{next(self._numbers)}/restoring")
         wanted = Acquire(owner, keys, len(keys), request.namespace, skip_peer_fetch=request.skip_peer_fetch)
@@ -82,7 +87,7 @@ class Prefetcher:
         """
         if not self._running:
             return
-        store = self._node.generation.store
+        store = self._state.generation.store
         tasks = list(self._running)
         if num_blocks + sum(each.blocks for each in self._running.values() if each.keys[0] not in keys[:1]) > store.available:
             for task in tasks:
@@ -101,4 +106,4 @@ class Prefetcher:
             report_failure("prefetching", error)
         finally:
             store.release(wanted.owner)
-            self._node.prefetches[outcome] += 1
+            self._outcomes[outcome] += 1

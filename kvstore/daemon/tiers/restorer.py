@@ -11,17 +11,24 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
+from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.holds import Holds
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.types import OwnerId, request_of
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
 
@@ -57,13 +64,27 @@ class Restorer:
     """
 
     def __init__(
-        self, node: CachePool, sources: Sequence[Source], local: Source | None = None, peers: PeerSource | None = None
+        self,
+        sources: Sequence[Source],
+        local: Source | None = None,
+        peers: PeerSource | None = None,
+        *,
+        state: PoolState,
+        clock: Clock,
+        holds: Holds,
+        gate: Gate,
+        disk: DiskTier | None,
+        objects: ObjectTier | None,
     ) -> None:
-        self._node = node
+        self._state = state
+        self._holds = holds
+        self._gate = gate
+        self._disk = disk
+        self._objects = objects
         self._sources = sources
         self._local = local
         self._peers = peers
-        self._shards = ShardSource(state=node.state, order=node.order, clock=node.clock, disk=node.disk, objects=node.objects)
+        self._shards = ShardSource(state=state, order=gate.order, clock=clock, disk=disk, objects=objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.
@@ -102,7 +123,7 @@ class Restorer:
             OverloadedError: ``waits`` is set, and the call has timed out or too many calls are waiting. The caller retries until
                 its own deadline.
         """
-        store = self._node.generation.store
+        store = self._state.generation.store
         owner = request.owner
 
         def count_hits() -> int:
@@ -117,7 +138,7 @@ class Restorer:
         def would_find_more() -> bool:
             if not waits or (num_hits := count_hits()) == len(request.keys):
                 return False
-            tiers = (self._node.disk, None if skip_objects else self._node.objects)
+            tiers = (self._disk, None if skip_objects else self._objects)
             is_in_tier = any(tier is not None and tier.can_restore_soon(request.keys[num_hits]) for tier in tiers)
             return is_in_tier or store.num_refusals > num_refusals
 
@@ -127,7 +148,7 @@ class Restorer:
             if waits:
                 raise _make_busy_error()
             return take()
-        self._node.session.on_end(self.worker_left)
+        self._state.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
         # Remember the pool's count of failed allocations before each attempt to load the blocks into memory. If the count rises,
         # the attempt may have run out of memory, and is worth retrying. The initial -1 makes a timeout before the first attempt
@@ -231,16 +252,16 @@ class Restorer:
             for source in self._sources:
                 if request.skip_peer_fetch and source is not self._local:
                     continue
-                if skip_objects and source is self._node.objects:
+                if skip_objects and source is self._objects:
                     continue
                 if stored < len(keys) and await self._bring(source, lease, request, stored, waits=waits) > stored:
                     # If this tier or peer has delivered data that was since replaced, deleted or erased, evict it now, so that
                     # the next one is asked for a newer version.
                     if not stored:
-                        self._node.gate.clear(keys, namespace)
+                        self._gate.clear(keys, namespace)
                     before = stored
                     stored = self._hold(lease, keys)
-                    tier = 0 if source is self._local else 2 if source is self._node.objects else 1
+                    tier = 0 if source is self._local else 2 if source is self._objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
             # Other requests for the same blocks wait on ``done`` instead of repeating this restore. Resolve it only if all
             # sources were tried. If peers or the bucket were skipped, it is cancelled below, which tells those requests to run
@@ -259,15 +280,15 @@ class Restorer:
         restore.
         """
         # Abort the restore if the worker has detached from the sidecar: reading ``generation`` raises in that case.
-        _ = self._node.generation
-        return len(self._node.lease(lease, keys, _LEASE_SECONDS + extra_seconds, counts=False, extends=True))
+        _ = self._state.generation
+        return len(self._holds.lease(lease, keys, _LEASE_SECONDS + extra_seconds, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
         """Return whether the request has missing blocks to restore, and the pool has room for all the blocks that it needs.
 
         Room is not checked if the caller wants only the cached prefix (``hits_only``).
         """
-        return stored < len(request.keys) and (hits_only or request.blocks - stored <= self._node.generation.store.available)
+        return stored < len(request.keys) and (hits_only or request.blocks - stored <= self._state.generation.store.available)
 
 
 def _make_busy_error() -> OverloadedError:

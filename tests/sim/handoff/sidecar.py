@@ -111,7 +111,7 @@ class Sidecar:
             create = partial(self._create_generation, number, GrantNumbers(self._random))
             self.pools.append(BasePool(address, endpoint, _ARENA_BYTES, self._clock, create, lambda _: None))
             control.listen(self.process, f"unix:{name}", [[(api.ATTACH, partial(self._attach, number))]])
-        await asyncio.gather(*(pool.sweep() for pool in self.pools))
+        await asyncio.gather(*(pool.holds.sweep() for pool in self.pools))
 
     async def _attach(self, number, worker, _):
         pool = self.pools[number]

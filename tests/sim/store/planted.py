@@ -110,7 +110,7 @@ def lease_does_not_wait(acquire, *arguments, **named):
     return acquire(*arguments, **named | {"waits": False})
 
 
-@_replaces("kvstore.daemon.cache.pool.CachePool.is_being_deleted", "starved put")
+@_replaces("kvstore.daemon.cache.deleter.Deleter.is_being_deleted", "starved put")
 def readers_overtake_a_deletion(*_):
     return False
 

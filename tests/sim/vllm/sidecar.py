@@ -94,7 +94,7 @@ class Sidecar:
             handlers = dict(services.build_attachment_handlers())
             handlers[api.ATTACH] = partial(self._attach, name, handlers[api.ATTACH])
             self._world.control.listen(self.process, f"unix:{name}/control.sock", [list(handlers.items())])
-            asyncio.get_running_loop().create_task(pool.sweep())
+            asyncio.get_running_loop().create_task(pool.holds.sweep())
         return self.pools[name]
 
     def _attach(self, name, attach, worker, call):

@@ -101,8 +101,8 @@ async def test_block_is_cached_only_if_every_rank_has_written_its_shard(seed):
         writes.forget(owner)
         pool.release(owner)
 
-    node = SimpleNamespace(generation=SimpleNamespace(store=store), serves=lambda _: True, address="n")
-    writes = joint_writes.JointWrites(node, release)
+    state = SimpleNamespace(generation=SimpleNamespace(store=store), serves=lambda _: True, address="n")
+    writes = joint_writes.JointWrites(release, state=state)
     prompts = [chain(name, size) for name in "abcde" for size in (2, 4)]
     queued = []
     for number in range(400):

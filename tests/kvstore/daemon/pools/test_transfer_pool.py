@@ -36,7 +36,7 @@ async def pool():
     endpoint = DataEndpoint("h", "/d", "t:1")
     pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
     await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, small_node.FINGERPRINT))
-    sweeping = asyncio.create_task(pool.sweep())
+    sweeping = asyncio.create_task(pool.holds.sweep())
     await asyncio.sleep(0)
     yield pool
     sweeping.cancel()
@@ -44,7 +44,7 @@ async def pool():
 
 
 def receive(pool, seconds=60.0, block=0):
-    return pool.receive(Receive(f"r{block}", LAYOUT.block_tokens, (block,), 0, seconds))
+    return pool.holds.receive(Receive(f"r{block}", LAYOUT.block_tokens, (block,), 0, seconds))
 
 
 async def test_callback_runs_on_the_thread_that_ends_an_incoming_transfer_without_waking_the_event_loop(pool):
@@ -83,7 +83,7 @@ async def test_blocks_of_a_cancelled_incoming_transfer_are_not_reused_until_the_
 @pytest.mark.parametrize(("blocks", "num_cached"), [((-1, 0), 1), ((0, -1), 1), ((0, 0), 0), ((0, 1), -1), ((0, 1 << 70), 0)])
 async def test_receive_into_invalid_blocks_is_refused_and_holds_no_blocks(pool, blocks, num_cached):
     with pytest.raises(ProtocolError):
-        pool.receive(Receive("r", 2 * LAYOUT.block_tokens, blocks, num_cached * LAYOUT.block_tokens, 60.0))
+        pool.holds.receive(Receive("r", 2 * LAYOUT.block_tokens, blocks, num_cached * LAYOUT.block_tokens, 60.0))
     assert not pool.status().holdings
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import DeadlineExceededError, OverloadedError
+from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.replication import progress
-from kvferry.kvstore.daemon.rpc.long_reads import LongReads
 from tests.sim.loop import SimLoop
 from tests.support.daemons import LAYOUT
 

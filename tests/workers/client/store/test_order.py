@@ -146,7 +146,7 @@ def test_reads_over_a_slow_link_with_a_slow_directory_outlast_every_fixed_timeou
         "replication.peer_reader._LOCATE_SECONDS": 0.01,
         "replication.read_server._MAX_READ_SECONDS": 0.1,
         "tiers.restorer.RESTORE_SECONDS": 0.1,
-        "rpc.long_reads._CALL_SECONDS": 0.05,
+        "cache.long_reads._CALL_SECONDS": 0.05,
         "replication.progress._BASE_SECONDS": 30.0,
     }
     for name, seconds in timeouts.items():

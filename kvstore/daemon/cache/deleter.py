@@ -1,0 +1,192 @@
+"""Removes blocks and values from a cache pool's memory and disk, and keeps new readers away from them meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+
+from kvferry.clock import Clock
+from kvferry.common.protocol.restores import RESTORE_SECONDS
+from kvferry.control import Acquire
+from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.deletions import Deletions
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.value_batches import DeletedValues
+from kvferry.kvstore.value_heads import ListedValues, ListValues
+from kvferry.types import Pin
+
+_READER_POLL_SECONDS = 0.01
+# The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
+_MAX_LISTED_HEADS = 1 << 15
+_LIST_NODES_SECONDS = 1.0
+
+
+@dataclass(eq=False)
+class Deleter:
+    """Decides when a deletion is complete and durable. Event loop only."""
+
+    state: PoolState
+    clock: Clock
+    gate: Gate
+    disk: DiskTier | None
+    _deletions: Deletions = field(default_factory=Deletions)
+
+    async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:
+        """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""
+        found = bytes(self.gate.probe(heads))
+        with suppress(OverloadedError):
+            async with limit_removal():
+                await self.delete_durably(heads)
+                is_done = not any(self.gate.probe(heads))
+                # A value that was in use may be gone only because it was evicted during the wait for the disk. Unlike a delete,
+                # that is not durable.
+                if is_done and self.disk is not None:
+                    await self.delete_durably(heads)
+                return DeletedValues(found, is_done)
+        return DeletedValues(found, is_done=False)
+
+    async def list_values(self, request: ListValues, directory: Directory) -> ListedValues:
+        """Return a page of the values that a client is about to delete."""
+        # This call deletes nothing, and only ensures that the listing will be complete. It waits until the disk tier is open, and
+        # raises if a disk directory is out of service.
+        await self.delete_durably(())
+        catalog = Catalog(self.state.last_generation.store.ask(lambda pool, _: pool), self.disk.index() if self.disk else None)
+        heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
+        return ListedValues(tuple(heads), not heads and await self._may_have_peers(directory))
+
+    async def delete_durably(self, keys: Sequence[BlockKey]) -> int:
+        """Do :meth:`delete` for a client, and log it on disk and for the other sidecars, so that no copy returns."""
+        storage = self.gate.order.storage if keys else None
+        self.gate.record_deletes(keys)
+        if storage is not None:
+            storage.hurry()
+        async with limit_removal():
+            try:
+                num_removed = await self.delete(keys, is_repeated=True)
+            # The delete has failed because a drive is out of service. Log it on the working drives anyway, so that the failed
+            # drive's copy is not served when that drive returns. This matters when a client overwrites a key: it deletes the old
+            # value, ignores this error, and stores the new one.
+            except PeerUnavailableError:
+                if storage is not None:
+                    await storage.save()
+                raise
+            if storage is not None and (why := await storage.save()):
+                raise self._make_disk_error("the delete cannot be recorded on disk", why)
+        return num_removed
+
+    async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:
+        """Remove ``keys`` and their descendants from memory and disk, and return the number of blocks removed.
+
+        Blocks that are in use or have a hard pin stay.
+
+        ``is_repeated`` says that the caller will retry until the blocks in use are gone too. They get no new readers meanwhile.
+
+        Raises PeerUnavailableError if the disk is out of service, because it may serve the blocks again when it recovers.
+        """
+        store = self.state.last_generation.store
+        disk = self.disk
+        unreadable = keys if is_repeated else ()
+        self._deletions.begin(unreadable, self.clock.now())
+        try:
+            num_on_disk_alone = await disk.delete(keys) if disk else 0
+            num_in_memory = store.evict(keys)
+            if disk and (
+                num_on_disk_alone is None
+                or ((num_in_memory or any(map(disk.may_have, keys))) and await disk.delete(keys) is None)
+            ):
+                raise self._make_disk_error("blocks may still be on disk", disk.describe_failure() or "the sidecar is stopping")
+        finally:
+            self._end_deletions(store, unreadable)
+        return num_in_memory + (num_on_disk_alone or 0)
+
+    async def retire_head(self, head: BlockKey) -> None:
+        """Invalidate a stored value that a client is about to overwrite, by removing its first block from memory and disk.
+
+        ``head`` is that block's key. The removal waits for reads of the block to finish. Raises PeerUnavailableError if a disk
+        directory that may have the block is not writable.
+        """
+        store = self.state.generation.store
+        disk = self.disk
+        try:
+            while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
+                self._deletions.begin((head,), self.clock.now())
+                if disk and not is_in_memory:
+                    await disk.erase(head)
+                elif not store.evict((head,)):
+                    self._end_deletions(store, (head,))
+                    await asyncio.sleep(_READER_POLL_SECONDS)
+        finally:
+            self._end_deletions(store, (head,))
+
+    def is_being_deleted(self, key: BlockKey) -> bool:
+        """Return whether a lookup that starts at ``key`` must miss, because that block is being deleted.
+
+        The result is False while the client that wrote the block still holds it, so that this client can read it back.
+        """
+        if not self._deletions.is_pending(key, self.clock.now()):
+            return False
+        block = self.state.generation.store.peek(key)
+        return block is None or block.writer is None
+
+    def omit_being_deleted(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
+        return keys if self._deletions.is_empty else [key for key in keys if not self.is_being_deleted(key)]
+
+    def avoid_erased(self, request: Acquire) -> Acquire:
+        """Keep a request from reusing KV that an erase, such as of a tenant's data, has invalidated but not yet removed.
+
+        Such blocks are evicted, and the request is returned unchanged. If they are in use and cannot be evicted, return a copy of
+        the request without block keys, which forces a cache miss.
+        """
+        is_clear = not self.gate.order.floors or self.gate.clear(request.keys, request.namespace)
+        return request if is_clear else replace(request, keys=())
+
+    async def _may_have_peers(self, directory: Directory) -> bool:
+        """Return whether another store pool in the cluster may have blocks of this pool's model.
+
+        A pool announces its model only while a worker is attached to it, so any pool without a worker counts as a match.
+        """
+        try:
+            async with asyncio.timeout(_LIST_NODES_SECONDS):
+                nodes = await directory.nodes()
+        except (TimeoutError, KvferryError):
+            return True
+        fingerprint = self.state.last_generation.store.fingerprint
+        others = (each for each in nodes if each.address.node != self.state.address.node)
+        return any(each.worker.fingerprint == fingerprint if each.worker else "#store" in each.control for each in others)
+
+    def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
+        """Stop hiding ``keys`` from lookups, now that an attempt to delete their blocks has ended.
+
+        Blocks that could not be deleted because they are in use stay hidden, so that new readers do not delay the next attempt.
+        """
+        stored = store.ask(lambda pool, _: pool.stored())
+        waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
+        self._deletions.end(key for key in keys if key not in waiting)
+        if waiting:
+            self._deletions.begin(waiting, self.clock.now())
+
+    def _make_disk_error(self, what: str, why: str) -> PeerUnavailableError:
+        return PeerUnavailableError(what, where=Where(peer=str(self.state.address)), why=why, hint="Retry.")
+
+
+@asynccontextmanager
+async def limit_removal() -> AsyncIterator[None]:
+    """Raise OverloadedError if the removal of blocks within this context takes longer than RESTORE_SECONDS.
+
+    The client retries after that error. Without this limit its RPC could time out instead, which would end its session with the
+    sidecar.
+    """
+    try:
+        async with asyncio.timeout(RESTORE_SECONDS):
+            yield
+    except TimeoutError:
+        why = "the disk is opening or slow, or the blocks are in use"
+        raise OverloadedError("stored blocks cannot be removed yet", why=why, hint="Retry.") from None

@@ -1,0 +1,159 @@
+"""Allocates the blocks that a worker writes, and decides when they enter the cache.
+
+An engine that computes in the pool's own blocks *seals* them and goes on using them. A client that copies blocks into the pool
+*reserves* and then *commits* them. Only a seal updates the estimate of prefill time per block, from which the sidecar decides
+whether to fetch blocks or let the engine recompute them. Copying is so fast that, if it counted as prefill, fetching from a peer
+would never seem worthwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from kvferry.clock import Clock
+from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
+from kvferry.errors import ProtocolError, Stage, Where
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.daemon.blocks.lookups import Lookups
+from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.cache.deleter import Deleter, limit_removal
+from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
+from kvferry.kvstore.daemon.cache.members import Members
+from kvferry.kvstore.daemon.membership.announcer import Reporter
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.holds import Holds
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
+from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
+from kvferry.kvstore.pool.key_links import KeyLinks
+from kvferry.kvstore.value_heads import is_head
+from kvferry.types import BlockId, OwnerId, Role, request_of
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+
+_ARENA_REGION = 0
+
+
+@dataclass(eq=False, kw_only=True)
+class Writes:
+    """Serves the writes to one cache pool. ``forget`` ends an owner's unfinished work. Event loop only."""
+
+    state: PoolState
+    clock: Clock
+    holds: Holds
+    pushes: OutgoingTransfers
+    members: Members
+    gate: Gate
+    deleter: Deleter
+    joint_writes: JointWrites
+    prefetcher: Prefetcher
+    disk: DiskTier | None
+    objects: ObjectTier | None
+    reporter: Reporter
+    lookups: Lookups
+    links: KeyLinks
+    costs: CostModel
+    forget: Callable[[OwnerId], None]
+
+    async def reserve(self, request: Acquire) -> Acquired:
+        self.state.require_allocator(engine=False)
+        await self.prefetcher.make_room(request.keys, request.blocks)
+        self.members.require(request.owner)
+        self.links.note_write_salt(request.key_salt)
+        self.reporter.note_write(request.key_salt, self.state.generation.store.fingerprint)
+        if self.objects is not None:
+            self.objects.note_use(request.keys)
+        request = self.deleter.avoid_erased(request)
+        reserved = self.state.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
+        self.holds.retain(request.owner, request.retention_seconds)
+        self.lookups.note_write(request_of(request.owner), request.namespace)
+        return reserved
+
+    async def reserve_part(self, request: ReservePart) -> Acquired:
+        if not request.keys:  # A client sends an empty request to find out whether the sidecar supports ReservePart.
+            return Acquired((), 0)
+        self.state.require_allocator(engine=False)
+        if self.joint_writes.find(request) is None:
+            await self.prefetcher.make_room(request.keys, len(request.keys))
+            if self.objects is not None:
+                self.objects.note_use(request.keys)
+        self.members.require(request.owner)
+        self.links.note_write_salt(request.key_salt)
+        self.gate.clear(request.keys, request.namespace)
+        self.lookups.note_write(request_of(request.owner), request.namespace)
+        return self.joint_writes.reserve(request)
+
+    async def commit(self, request: Seal) -> None:
+        is_value = await self._prepare_seal(request)
+        if self.joint_writes.commit(request.owner):
+            return
+        self.state.generation.store.seal(request.owner, request.blocks, request.keys)
+        must_save = is_value and self.gate.stamp_put(request.keys[0], request.blocks[0])
+        self.forget(request.owner)
+        # Release the blocks only after responding, so that the work overlaps with the client preparing its next call.
+        asyncio.get_running_loop().call_soon(self.pushes.release, request.owner, self.state.generation)
+        if must_save:
+            await self.gate.save_put()
+
+    async def extend(self, request: Extend) -> tuple[BlockId, ...]:
+        await self.prefetcher.make_room((), request.blocks)
+        return self.state.generation.store.extend(request.owner, request.blocks)
+
+    async def seal(self, request: Seal) -> None:
+        is_value = await self._prepare_seal(request)
+        store = self.state.generation.store
+        store.seal(request.owner, request.blocks, request.keys, request.after)
+        if self.disk is not None:
+            self.disk.wake()
+        if request.after is not None:
+            add_tail(store, self.objects, request.owner, request.after, len(store.blocks_of(request.owner)))
+        # If these blocks hold a byte string that a client has put (a value), timestamp the new version. There is no need to wait
+        # for the timestamp to reach a disk. Callers of this RPC have already deleted the old version durably, so a crash cannot
+        # bring it back.
+        if is_value:
+            self.gate.stamp_put(request.keys[0], request.blocks[0])
+        self.costs.computed(request.owner, len(request.blocks), self.clock.now())
+
+    async def _prepare_seal(self, request: Seal) -> bool:
+        """Validate a Seal or Commit RPC, which caches written blocks, and return whether they are a client's new value.
+
+        A value is data that a client stores under a key of its own choice. For a new value, this also removes any earlier version
+        from memory and disk. The caller must then cache the blocks without awaiting anything, or another task could restore an
+        earlier version in between.
+        """
+        # Validate the keys, because a single malformed one would make the directory reject this node's whole inventory.
+        if set(map(len, request.keys)) - {KEY_BYTES}:
+            why = f"every block key must have {KEY_BYTES} bytes"
+            raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
+        self.members.require(request.owner)
+        generation = self.state.generation
+        store = generation.store
+        first = request.blocks[:1]
+        if self.state.worker.role is not Role.STORE or not first or not request.keys or store.find(request.keys[:1]) == first:
+            return False
+        if not is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
+            return False
+        store.ask(lambda pool, _: pool.policy.expect_values())
+        if store.count_prefix(request.keys[:1]) or (self.disk and self.disk.may_have(request.keys[0])):
+            async with limit_removal():
+                await self.deleter.retire_head(request.keys[0])
+            self.members.require(request.owner)
+        return True
+
+
+def add_tail(store: Store, objects: ObjectTier | None, owner: OwnerId, boundary: BlockKey, num_blocks: int) -> None:
+    """Record that the cached blocks of the request ``owner`` let a hybrid model resume at the end of a prefix.
+
+    These blocks, called a *tail*, hold the model's sliding-window KV or recurrent state. ``boundary`` is the prefix's last
+    block key. The tail is uploaded to the object store once all of its ``num_blocks`` are cached.
+    """
+    keys = store.ask(lambda pool, _: pool.keys_of(owner))
+    store.ask(lambda pool, _: pool.add_tail(boundary, keys))
+    if objects is not None and len(keys) == num_blocks:
+        objects.note_tail(boundary, keys)
