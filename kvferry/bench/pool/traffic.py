@@ -33,7 +33,7 @@ MAX_PROMPT_BLOCKS = 6250  # 100,000 tokens
 _HASH_BYTES = 8
 _CALL_SECONDS = 60.0
 _RETURNING_FRACTION = 0.6
-_QUIET_SECONDS = 1.2  # A sidecar with changes reports every second.
+_QUIET_SECONDS = 1.2  # A sidecar with changes reports at least every second.
 
 
 def draw_requests(num_blocks: int, new_blocks: int) -> Iterator[tuple[int, int]]:

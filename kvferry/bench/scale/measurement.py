@@ -28,7 +28,7 @@ _CALL_SECONDS = 60.0
 _NUM_SAMPLES = 64  # The directory counts as complete once it finds this many evenly spaced prefixes.
 _MIN_FILL = 0.95
 _MAX_TURNOVERS = 4
-_REPORT_NOISE_SECONDS = 0.5  # A sidecar reports its changes once a second.
+_REPORT_NOISE_SECONDS = 0.5  # A sidecar reports at least once a second if it has changes.
 
 
 async def measure(run_dir: Path, workload: Workload, num_blocks: int, num_rounds: int) -> SizeResult:

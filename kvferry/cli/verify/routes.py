@@ -34,7 +34,7 @@ NUM_LOAD_PROMPTS = 9
 
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
-_DIRECTORY_SECONDS = 2.5  # Sidecars report new blocks to the directory every second.
+_DIRECTORY_SECONDS = 2.5  # Sidecars up to release 0.7 report new blocks to the directory every second.
 _MAX_PEERS = 4
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2

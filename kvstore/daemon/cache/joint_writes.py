@@ -15,6 +15,7 @@ from itertools import count
 from kvferry.common.logs import shown
 from kvferry.control import Acquired, ReservePart
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.types import OwnerId
@@ -54,7 +55,8 @@ class JointWrites:
     ``release`` frees the blocks that were reserved under a given ID.
     """
 
-    def __init__(self, release: Callable[[OwnerId], None], *, state: PoolState) -> None:
+    def __init__(self, release: Callable[[OwnerId], None], *, state: PoolState, pending_writes: PendingWrites) -> None:
+        self._pending_writes = pending_writes
         self._state = state
         self._release = release
         # The unfinished writes, by their block keys. Each entry is a list, because two engines may store the same blocks at once.
@@ -117,6 +119,7 @@ class JointWrites:
         write = _Write(owner, store, request, reserved, set(range(request.num_parts)))
         write.timer = asyncio.get_running_loop().call_later(_WAIT_SECONDS, self._expire, write)
         self._by_keys.setdefault(request.keys, []).append(write)
+        self._pending_writes.begin(owner, request.keys, reserved.cached_blocks, is_computed=True)
         return write
 
     def _is_held(self, write: _Write) -> bool:
@@ -134,6 +137,7 @@ class JointWrites:
 
     def _end(self, write: _Write) -> None:
         write.timer.cancel()
+        self._pending_writes.end(write.owner)
         for writer in write.writers:
             del self._by_writer[writer]
         (others := self._by_keys[write.request.keys]).remove(write)

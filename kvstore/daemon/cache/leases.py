@@ -19,6 +19,7 @@ from kvferry.errors import InvalidRequestError, OverloadedError, Stage, Where, W
 from kvferry.handoff import Grant
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.cache.deleter import Deleter
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
@@ -65,6 +66,7 @@ class Leases:
     prefetcher: Prefetcher
     long_reads: LongReads
     objects: ObjectTier | None
+    pending_writes: PendingWrites
     lookups: Lookups
     links: KeyLinks
     costs: CostModel
@@ -163,6 +165,8 @@ class Leases:
             self.lookups.count_reuse(request, acquired)
         self.members.require(request.owner)
         self.holds.retain(request.owner, request.retention_seconds)
+        self.state.session.on_end(self.pending_writes.worker_left)
+        self.pending_writes.begin(request.owner, request.keys, acquired.cached_blocks, is_computed=request.skip_restore)
         self.links.salt = request.key_salt
         asyncio.get_running_loop().call_soon(self.links.record, request.owner, request.keys, request.engine_hashes)
         return acquired

@@ -5,13 +5,14 @@ It holds stored KV, model weights, or the KV cache of kvferry's own reference in
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from kvferry.clock import SystemClock
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.cache.deleter import Deleter
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.state import Order
@@ -51,6 +52,7 @@ class CachePool(BasePool):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.holds.max_retention_seconds = self.max_retention_seconds
+        self.pending_writes = PendingWrites(self._count_prefix)
         self.costs = CostModel()
         self.reads = ReadCounters()
         self.backlogs: WeakValueDictionary[str, Backlog] = WeakValueDictionary()
@@ -93,6 +95,9 @@ class CachePool(BasePool):
             client_salts=self.links.client_salts,
             former_worker=None if self.session_or_none or self.is_engine_managed else self.last_worker,
         )
+
+    def _count_prefix(self, keys: Sequence[BlockKey]) -> int:
+        return self.last_generation.store.count_prefix(keys)
 
     def _is_stored(self, key: BlockKey) -> bool:
         store = self.store_or_none

@@ -18,6 +18,7 @@ from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
 from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.cache.deleter import Deleter, limit_removal
 from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
@@ -56,6 +57,7 @@ class Writes:
     disk: DiskTier | None
     objects: ObjectTier | None
     reporter: Reporter
+    pending_writes: PendingWrites
     lookups: Lookups
     links: KeyLinks
     costs: CostModel
@@ -73,6 +75,8 @@ class Writes:
         reserved = self.state.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self.holds.retain(request.owner, request.retention_seconds)
         self.lookups.note_write(request_of(request.owner), request.namespace)
+        self.state.session.on_end(self.pending_writes.worker_left)
+        self.pending_writes.begin(request.owner, request.keys, reserved.cached_blocks, is_computed=True)
         return reserved
 
     async def reserve_part(self, request: ReservePart) -> Acquired:
@@ -106,9 +110,14 @@ class Writes:
         return self.state.generation.store.extend(request.owner, request.blocks)
 
     async def seal(self, request: Seal) -> None:
+        """Cache written blocks. A request without blocks says that the owner's remaining blocks are being copied."""
+        if not (request.blocks or request.keys):
+            self.pending_writes.note_computed(request.owner)
+            return
         is_value = await self._prepare_seal(request)
         store = self.state.generation.store
         store.seal(request.owner, request.blocks, request.keys, request.after)
+        self.pending_writes.note_sealed()
         if self.disk is not None:
             self.disk.wake()
         if request.after is not None:

@@ -42,6 +42,7 @@ class BlocksService:
         self._keeper = keeper
         self._batch_pins = BatchPins()
         cache = node if isinstance(node, CachePool) else None
+        self._pending_writes = cache.pending_writes if cache else None
         self._disk, self._objects, self._links = (cache.disk, cache.objects, cache.links) if cache else (None, None, KeyLinks())
 
     def handlers(self) -> rpc.Handlers:
@@ -60,6 +61,8 @@ class BlocksService:
 
     async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
         if not wanted.min_age_seconds:  # Peers ask this before each read, with thousands of keys.
+            if wanted.disk and self._pending_writes is not None:
+                await self._pending_writes.wait_for(wanted.keys)
             blocks = self._node.last_generation.store.find(wanted.keys)
             on_disk = (self._index() if wanted.disk else None) or ()
             missing = (index for index, block in enumerate(blocks) if block is None and wanted.keys[index] not in on_disk)

@@ -49,7 +49,7 @@ class CacheServices:
         self._node = node
         self._channels = channels
         self.members = Members(node, self._release)
-        self._joint_writes = JointWrites(self._release, state=node.state)
+        self._joint_writes = JointWrites(self._release, state=node.state, pending_writes=node.pending_writes)
         self.migration = Migration(node, directory, random)
         self._replicator = replicator = Replicator(node, directory, random)
         peers = PeerReader(node, directory, channels, node.clock, random)
@@ -78,6 +78,7 @@ class CacheServices:
             prefetcher=self._prefetcher,
             long_reads=self._long_reads,
             objects=node.objects,
+            pending_writes=node.pending_writes,
             lookups=node.lookups,
             links=node.links,
             costs=node.costs,
@@ -90,7 +91,7 @@ class CacheServices:
         self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
-        self.reporter = Reporter(directory, node.address, get_contents)
+        self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
         writes = Writes(
             state=node.state,
             clock=node.clock,
@@ -104,6 +105,7 @@ class CacheServices:
             disk=node.disk,
             objects=node.objects,
             reporter=self.reporter,
+            pending_writes=node.pending_writes,
             lookups=node.lookups,
             links=node.links,
             costs=node.costs,
@@ -166,6 +168,7 @@ class CacheServices:
         self._restorer.cancel(owner)
         self._values.cancel(owner)
         self._joint_writes.forget(owner)
+        self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)
 
     def _release(self, owner: OwnerId) -> None:

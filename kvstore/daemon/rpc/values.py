@@ -238,6 +238,7 @@ class ValueService:
         for head in taken:
             del values[head]
         is_sealed = store.seal_chains(owner, dict(values.values()))
+        node.pending_writes.note_sealed()
         must_save = is_sealed and node.gate.stamp_puts(tuple(values))
         # Release the blocks only after responding, so that the work overlaps with the client preparing its next call.
         asyncio.get_running_loop().call_soon(self._release_from, store, owner)

@@ -36,7 +36,18 @@ from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.events import MAX_RETRACTED, RankBlockTracker, describe_block
-from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Find, Order, Reserve, Seal, StoreAccess, StoreReport
+from kvferry.workers.vllm.store.messages import (
+    CHAIN,
+    HIT_TAIL,
+    Answer,
+    Expect,
+    Find,
+    Order,
+    Reserve,
+    Seal,
+    StoreAccess,
+    StoreReport,
+)
 
 __all__ = ["Indexes"]
 
@@ -274,6 +285,8 @@ class _Index:
                 answer = await self._reserve(prompt, order) or answer
             elif isinstance(order, Seal):
                 await self._seal(prompt, order)
+            elif isinstance(order, Expect):
+                await self._expect(prompt)
             else:
                 await self._release(prompt)
         except KvferryError as error:
@@ -453,6 +466,12 @@ class _Index:
             part.num_sealed = order.end
             if prompt.find.names:
                 self._publish(prompt, first)
+
+    async def _expect(self, prompt: _Prompt) -> None:
+        """Tell the pool that the rest of a prompt is being copied. A Seal without blocks means that."""
+        chain = prompt.parts.get(CHAIN)
+        if chain is not None and chain.num_sealed < len(chain.slots):
+            await self._calls.call(api.SEAL, control.Seal(chain.owner, (), ()))
 
     async def _release(self, prompt: _Prompt) -> None:
         """End the leases on a prompt's blocks in the store, retrying until a stalled sidecar responds.

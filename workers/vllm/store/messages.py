@@ -135,13 +135,20 @@ class Seal:
 
 
 @dataclass(frozen=True, slots=True)
+class Expect:
+    """Tells a pool that a request has ended before its prompt was written, so that peers should wait for the copy."""
+
+    request: RequestId
+
+
+@dataclass(frozen=True, slots=True)
 class Release:
     """Asks a pool to release all blocks that it holds for a prompt."""
 
     request: RequestId
 
 
-Order = Find | Reserve | Seal | Release
+Order = Find | Reserve | Seal | Expect | Release
 
 
 @dataclass(frozen=True, slots=True)

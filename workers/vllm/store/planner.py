@@ -23,6 +23,7 @@ from kvferry.workers.vllm.store.messages import (
     HIT_TAIL,
     Answer,
     Copy,
+    Expect,
     Find,
     Inputs,
     Order,
@@ -253,6 +254,9 @@ class StorePlanner:
         """Mark a request as finished, so that its leases on store blocks end once its reads and writes have ended."""
         if (prompt := self._requests.pop(request, None)) is not None:
             prompt.is_finished = True
+            is_writing = CHAIN in prompt.waiting or any(copy.seal for copy in prompt.copies)
+            if is_writing and not prompt.find.skip_restore:  # A pool expects the blocks of a mere write from the start.
+                self._orders.append(Expect(request))
             self._settle(prompt)
 
     def cancel_waiting(self) -> None:

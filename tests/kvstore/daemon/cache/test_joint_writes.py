@@ -10,6 +10,7 @@ import pytest
 from kvferry.control import Lease, ReservePart, Seal
 from kvferry.errors import OutOfBlocksError, ProtocolError
 from kvferry.kvstore.daemon.blocks.mappings import Mappings
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.cache import joint_writes
 from kvferry.kvstore.pool import BlockPool
 from kvferry.proto.codec import api
@@ -102,7 +103,7 @@ async def test_block_is_cached_only_if_every_rank_has_written_its_shard(seed):
         pool.release(owner)
 
     state = SimpleNamespace(generation=SimpleNamespace(store=store), serves=lambda _: True, address="n")
-    writes = joint_writes.JointWrites(release, state=state)
+    writes = joint_writes.JointWrites(release, state=state, pending_writes=PendingWrites(pool.count_prefix))
     prompts = [chain(name, size) for name in "abcde" for size in (2, 4)]
     queued = []
     for number in range(400):

@@ -11,7 +11,7 @@ from kvferry.keys import Fingerprint, block_keys
 from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
-from kvferry.workers.vllm.store.messages import CHAIN, Answer, Find, Inputs, Release, Seal, StoreReport
+from kvferry.workers.vllm.store.messages import CHAIN, Answer, Expect, Find, Inputs, Release, Seal, StoreReport
 from kvferry.workers.vllm.store.planner import StorePlanner
 from tests.fakes.vllm_store import BlockPool
 
@@ -66,6 +66,7 @@ def test_blocks_are_committed_in_order_after_all_ranks_wrote_them_and_released_a
     written = dict.fromkeys(range(total), 0)
     events = data.draw(st.lists(st.sampled_from(["step", "step", "read", "report", "report", "fail", "finish", "reset"])))
     for event in [*events, "finish", *["report"] * 2 * len(events)]:
+        ends_request = event == "finish" and planner.has("r")
         if event == "step" and planner.lacks_chain("r"):
             planner.write_chain("r", computed := computed + data.draw(st.integers(1, 12)), tables)
         elif event == "read" and (hit := planner.get_hit("r")):
@@ -88,15 +89,21 @@ def test_blocks_are_committed_in_order_after_all_ranks_wrote_them_and_released_a
             assert copy.slots == {name: tuple(block - 1 for block in copy.blocks if block > cached[name]) for name in POOLS}
         pending += [(copy, copy in writes) for copy in (*reads, *writes) for _ in range(NUM_RANKS)]
         assert all(pool.blocks[block].ref_cnt for copy, is_write in pending if is_write for block in copy.blocks)
+        expects = []
         for order in planner.take_orders():
             if isinstance(order, Seal):
                 assert not num_releases
                 assert order.end > sealed
                 assert all(written[block] == NUM_RANKS for block in range(sealed, order.end))
                 sealed = order.end
+            elif isinstance(order, Expect):
+                expects.append(order)
             else:
                 assert (order, pending) == (Release("r"), [])
                 num_releases += 1
+        if ends_request and any(is_write for _, is_write in pending):
+            assert expects == [Expect("r")]
+        assert ends_request or not expects
     assert (num_releases, pool.num_held, planner.is_busy) == (1, 0, False)
     assert has_failed or sealed == max(min(cached.values()), min(computed // SIZE, total))
 
