@@ -456,6 +456,8 @@ class Seal:
     """Marks blocks of ``owner`` as completely written and caches each under its key.
 
     ``after`` is the key that precedes the owner's first block, if its blocks continue another prefix.
+
+    A request without blocks says that the owner's remaining blocks are computed and being copied, so that peers wait for them.
     """
 
     owner: OwnerId
