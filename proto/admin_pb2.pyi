@@ -106,6 +106,26 @@ Global___GetClusterRequest: _TypeAlias = GetClusterRequest  # noqa: Y015
 class GetClusterResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class WantedWeightsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     READY_FIELD_NUMBER: _builtins.int
     NUM_REQUESTS_RUNNING_FIELD_NUMBER: _builtins.int
     MODELS_FIELD_NUMBER: _builtins.int
@@ -114,6 +134,7 @@ class GetClusterResponse(_message.Message):
     REFRESH_SECONDS_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
     SERVING_FIELD_NUMBER: _builtins.int
+    WANTED_WEIGHTS_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     num_requests_running: _builtins.int
     refresh_seconds: _builtins.float
@@ -132,6 +153,10 @@ class GetClusterResponse(_message.Message):
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]:
         """At most 256, degraded links first."""
 
+    @_builtins.property
+    def wanted_weights(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The version that UpdateWeights has set, by model."""
+
     def __init__(
         self,
         *,
@@ -143,10 +168,11 @@ class GetClusterResponse(_message.Message):
         refresh_seconds: _builtins.float = ...,
         whole: _builtins.bool = ...,
         serving: _builtins.bool = ...,
+        wanted_weights: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "serving", b"serving", "warnings", b"warnings", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "serving", b"serving", "wanted_weights", b"wanted_weights", "warnings", b"warnings", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -986,6 +1012,7 @@ class Instance(_message.Message):
     DUTY_FIELD_NUMBER: _builtins.int
     NVLINK_DOMAIN_FIELD_NUMBER: _builtins.int
     DEVICE_PATH_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The sidecar's node name, or the engine's URL if no sidecar announces it."""
     role: _builtins.str
@@ -1009,6 +1036,8 @@ class Instance(_message.Message):
     """Of the first rank: "host-ID", "fabric-ID" for multi-node NVLink, or empty without NVLink."""
     device_path: _builtins.str
     """Its setting: "staged", "auto", "rdma" or "nixl". Empty without a GPU, and for earlier releases."""
+    weights: _builtins.str
+    """The version of its weights, or for vLLM without one "checkpoint:DIGEST" or "tensors:DIGEST". Empty if they are unknown."""
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierUsage]:
         """Of the first rank."""
@@ -1039,10 +1068,11 @@ class Instance(_message.Message):
         duty: _builtins.str = ...,
         nvlink_domain: _builtins.str = ...,
         device_path: _builtins.str = ...,
+        weights: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "device_path", b"device_path", "duty", b"duty", "engine", b"engine", "features_off", b"features_off", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "nvlink_domain", b"nvlink_domain", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "device_path", b"device_path", "duty", b"duty", "engine", b"engine", "features_off", b"features_off", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "nvlink_domain", b"nvlink_domain", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url", "weights", b"weights"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3722,6 +3752,80 @@ class WithdrawInstanceResponse(_message.Message):
 Global___WithdrawInstanceResponse: _TypeAlias = WithdrawInstanceResponse  # noqa: Y015
 
 @_typing.final
+class UpdateWeightsRequest(_message.Message):
+    """Set exactly one of `version`, `like_instance` and `clear`. An instance without the wanted weights gets no requests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    HANDLE_FIELD_NUMBER: _builtins.int
+    ROLLING_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    LIKE_INSTANCE_FIELD_NUMBER: _builtins.int
+    CLEAR_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    """Needed if the fleet serves several."""
+    version: _builtins.str
+    """Names the weights. Never use one version for two sets of weights."""
+    checkpoint: _builtins.str
+    """A directory that all instances can read, from which the routers have them load `version`."""
+    handle: _builtins.str
+    """Instead of `checkpoint`, what Client.publish_weights has returned. Without either, the caller updates the instances itself."""
+    rolling: _builtins.bool
+    """Update one instance at a time, while the others serve. By default, all are paused."""
+    in_flight: _builtins.str
+    """Running requests finish first ("wait", the default), continue on the new weights ("keep") or end early ("abort")."""
+    like_instance: _builtins.str
+    """Want the weights that this instance has now. Give its name or URL."""
+    clear: _builtins.bool
+    """Let any weights serve again."""
+    background: _builtins.bool
+    """Return at once. Follow the operation with GetOperation."""
+    def __init__(
+        self,
+        *,
+        model: _builtins.str = ...,
+        version: _builtins.str = ...,
+        checkpoint: _builtins.str = ...,
+        handle: _builtins.str = ...,
+        rolling: _builtins.bool = ...,
+        in_flight: _builtins.str = ...,
+        like_instance: _builtins.str = ...,
+        clear: _builtins.bool = ...,
+        background: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "checkpoint", b"checkpoint", "clear", b"clear", "handle", b"handle", "in_flight", b"in_flight", "like_instance", b"like_instance", "model", b"model", "rolling", b"rolling", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateWeightsRequest: _TypeAlias = UpdateWeightsRequest  # noqa: Y015
+
+@_typing.final
+class UpdateWeightsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def operation(self) -> Global___Operation: ...
+    def __init__(
+        self,
+        *,
+        operation: Global___Operation | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateWeightsResponse: _TypeAlias = UpdateWeightsResponse  # noqa: Y015
+
+@_typing.final
 class LiftSuspensionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3946,7 +4050,7 @@ class Operation(_message.Message):
     time: _builtins.float
     """Of its start."""
     action: _builtins.str
-    """"pin", "unpin", "evict", "migrate", "drain", "erase" or "withdraw"."""
+    """"pin", "unpin", "evict", "migrate", "drain", "erase", "withdraw" or "update_weights"."""
     caller: _builtins.str
     """The caller's name and address. Shown only to admins."""
     state: _builtins.str
@@ -3972,10 +4076,12 @@ class Operation(_message.Message):
     """Of an erase: the blocks that were kept because they do not record their tenant or weights, and what else may hold the data."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceResult]:
-        """Of pin, unpin, evict and erase. The operation has failed if any result has an error."""
+        """Of pin, unpin, evict, erase and update_weights. The operation has failed if any result has an error."""
 
     @_builtins.property
-    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """An update of weights also uses it, for the instances that it could not reach."""
+
     def __init__(
         self,
         *,

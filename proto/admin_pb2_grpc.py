@@ -159,6 +159,11 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceResponse.FromString,
                 _registered_method=True)
+        self.UpdateWeights = channel.unary_unary(
+                '/kvferry.v1.AdminService/UpdateWeights',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.UpdateWeightsRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.UpdateWeightsResponse.FromString,
+                _registered_method=True)
         self.LiftSuspensions = channel.unary_unary(
                 '/kvferry.v1.AdminService/LiftSuspensions',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.SerializeToString,
@@ -357,6 +362,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UpdateWeights(self, request, context):
+        """Bring a model's vLLM or SGLang instances to a version of its weights, and keep them there. It can be repeated. Admin only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LiftSuspensions(self, request, context):
         """Put suspended pairs, or a withdrawn instance, back into service on all routers. Admin only.
         """
@@ -507,6 +519,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.WithdrawInstance,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceResponse.SerializeToString,
+            ),
+            'UpdateWeights': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateWeights,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.UpdateWeightsRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.UpdateWeightsResponse.SerializeToString,
             ),
             'LiftSuspensions': grpc.unary_unary_rpc_method_handler(
                     servicer.LiftSuspensions,
@@ -1182,6 +1199,33 @@ class AdminService(object):
             '/kvferry.v1.AdminService/WithdrawInstance',
             kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.WithdrawInstanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateWeights(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/UpdateWeights',
+            kvferry_dot_proto_dot_admin__pb2.UpdateWeightsRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.UpdateWeightsResponse.FromString,
             options,
             channel_credentials,
             insecure,

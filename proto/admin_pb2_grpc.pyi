@@ -86,6 +86,8 @@ class AdminServiceStub:
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
     WithdrawInstance: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WithdrawInstanceRequest, _admin_pb2.WithdrawInstanceResponse]
     """Take a faulty vLLM or SGLang instance out of service, and drop its model's KV from all engines and stores. Admin only."""
+    UpdateWeights: _grpc.UnaryUnaryMultiCallable[_admin_pb2.UpdateWeightsRequest, _admin_pb2.UpdateWeightsResponse]
+    """Bring a model's vLLM or SGLang instances to a version of its weights, and keep them there. It can be repeated. Admin only."""
     LiftSuspensions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]
     """Put suspended pairs, or a withdrawn instance, back into service on all routers. Admin only."""
     EraseCache: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EraseCacheRequest, _admin_pb2.EraseCacheResponse]
@@ -153,6 +155,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
     WithdrawInstance: _aio.UnaryUnaryMultiCallable[_admin_pb2.WithdrawInstanceRequest, _admin_pb2.WithdrawInstanceResponse]  # type: ignore[assignment]
     """Take a faulty vLLM or SGLang instance out of service, and drop its model's KV from all engines and stores. Admin only."""
+    UpdateWeights: _aio.UnaryUnaryMultiCallable[_admin_pb2.UpdateWeightsRequest, _admin_pb2.UpdateWeightsResponse]  # type: ignore[assignment]
+    """Bring a model's vLLM or SGLang instances to a version of its weights, and keep them there. It can be repeated. Admin only."""
     LiftSuspensions: _aio.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]  # type: ignore[assignment]
     """Put suspended pairs, or a withdrawn instance, back into service on all routers. Admin only."""
     EraseCache: _aio.UnaryUnaryMultiCallable[_admin_pb2.EraseCacheRequest, _admin_pb2.EraseCacheResponse]  # type: ignore[assignment]
@@ -361,6 +365,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.WithdrawInstanceResponse, _abc.Awaitable[_admin_pb2.WithdrawInstanceResponse]]:
         """Take a faulty vLLM or SGLang instance out of service, and drop its model's KV from all engines and stores. Admin only."""
+
+    @_abc_1.abstractmethod
+    def UpdateWeights(
+        self,
+        request: _admin_pb2.UpdateWeightsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.UpdateWeightsResponse, _abc.Awaitable[_admin_pb2.UpdateWeightsResponse]]:
+        """Bring a model's vLLM or SGLang instances to a version of its weights, and keep them there. It can be repeated. Admin only."""
 
     @_abc_1.abstractmethod
     def LiftSuspensions(

@@ -124,6 +124,8 @@ class Router:
             _ = tasks.create_task(self._prompts.run())
             _ = tasks.create_task(self.backend.vllm.adapters.run())
             _ = tasks.create_task(self.backend.sglang.adapters.run())
+            _ = tasks.create_task(self.backend.vllm.weight_updater.run())
+            _ = tasks.create_task(self.backend.sglang.weight_updater.run())
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
             _ = tasks.create_task(self.admin.features.run())

@@ -43,7 +43,7 @@ from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
-from kvferry.router.fleet.registry import PairState, Registry
+from kvferry.router.fleet.registry import PairState, Record, Registry
 from kvferry.router.fleet.suspensions import Suspensions
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.backend import Backend
@@ -219,8 +219,8 @@ class Cluster:
     async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:
         """Choose a prefill and a decode instance, which the caller must finish as a flight.
 
-        This waits for instances that are restarting, in a long step or changing their weights or adapters. Time that the
-        router loses meanwhile extends ``deadline``.
+        This waits for instances that are restarting, paused, in a long step or changing their weights or adapters. Time that
+        the router loses meanwhile extends ``deadline``.
 
         Raises:
             ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
@@ -240,7 +240,11 @@ class Cluster:
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
             now = started + self.running.count_running(started)
             max_absence = started + _ABSENCE_SECONDS
-            until = now + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
+            paused = self._list_awaited(demand, failures)
+            for record in paused:  # A routine check would notice a resume only after seconds.
+                self.registry.check_soon(record.instance.name)
+            is_busy = bool(paused) or self._is_busy(demand, failures)
+            until = now + _POLL_SECONDS if is_busy else max_absence if may_return else -math.inf
             if now >= min(until, deadline):
                 error = self._explain_unavailable(demand, failures)
                 error.why = explain_with_refusal(self.registry.nodes(), error.why)
@@ -314,6 +318,11 @@ class Cluster:
         if isinstance(error, Exception) and not isinstance(error, KvferryError):
             report_failure("a background task", error)
 
+    def _list_awaited(self, demand: Demand, failures: Failures) -> list[Record]:
+        """Return the paused and outdated instances that could serve a request later."""
+        failed = {*failures.prefills, *failures.decodes, *failures.excluded}
+        return [each for each in self.registry.list_paused(demand.model, demand.engine) if each.instance.name not in failed]
+
     def _is_busy(self, demand: Demand, failures: Failures) -> bool:
         """Return whether a request that cannot be placed only has to wait for a rollout or a long step."""
         failed = {*failures.prefills, *failures.decodes, *failures.excluded}
@@ -336,6 +345,10 @@ class Cluster:
         hint = _SEE_READY
         if self.registry.is_absent(demand.model) and not failures.decodes:
             return self.catalog.explain_absence(demand.model)
+        for record in self._list_awaited(demand, failures):
+            cause = self.registry.outdated.get(record.instance.name, "it is paused")
+            why = f"{record.instance.label}: {cause}"
+            return NoWorkersError("no instance can run requests now", where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
         if demand.needs_handoff:
@@ -406,6 +419,8 @@ class Cluster:
 
     async def _probe(self, backend: Backend, pair: Pair) -> None:
         started = self.clock.now()
+        record = self.registry.records.get(pair.decode.name)
+        was_paused = record is not None and record.is_paused
         try:
             result: HandoffReport | KvferryError | None = await backend.probe(pair)
         except KvferryError as error:
@@ -422,6 +437,8 @@ class Cluster:
         except Exception as error:  # noqa: BLE001 - The pair must become due again.
             report_failure("health checks", error)
             self.registry.skip_probe(pair, self.clock.now())
+        if record is not None and was_paused and not record.is_paused:
+            self._notify()
 
     def _record_probe(self, pair: Pair, result: HandoffReport | KvferryError | None) -> None:
         if self.registry.record_probe(pair, result, self.clock.now()):

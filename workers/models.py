@@ -102,6 +102,16 @@ def hash_checkpoint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[
     )
 
 
+def hash_weight_files(path: Path) -> str:
+    """Return a digest of samples of all safetensors files in a directory. Raises ModelFilesError if one is missing or cut off."""
+    has_index = (path / "model.safetensors.index.json").is_file()
+    state = hashlib.blake2b(digest_size=16)
+    for shard in weight_files(path) if has_index else sorted(path.glob("*.safetensors")):
+        _check_shard(shard)
+        state.update(_hash_shard(shard))
+    return state.hexdigest()
+
+
 # --- the directory's files --------------------------------------------------------------------------------------------
 
 

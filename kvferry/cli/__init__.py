@@ -28,7 +28,7 @@ from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, 
 from kvferry.config.links import LinksConfig
 from kvferry.config.mtls import CertsConfig, InitConfig
 from kvferry.config.status import StatusConfig
-from kvferry.config.tools import WithdrawConfig
+from kvferry.config.tools import WeightsConfig, WithdrawConfig
 from kvferry.config.verify import VerifyConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
@@ -180,6 +180,14 @@ def _drain(arguments: Sequence[str]) -> int:
     return run(config)
 
 
+def _weights(arguments: Sequence[str]) -> int:
+    config = _parse(WeightsConfig, "weights", arguments)
+    config.set_up_tool("weights")
+    from kvferry.cli.weights import run
+
+    return run(config)
+
+
 def _withdraw(arguments: Sequence[str]) -> int:
     config = _parse(WithdrawConfig, "withdraw", arguments)
     config.set_up_tool("withdraw")
@@ -276,6 +284,11 @@ _DRAIN_EXAMPLES = """examples:
   kvferry drain decode-0
   kvferry drain prefill-0 prefill-1 --timeout 5m --router http://router:8000
   kvferry drain 10.0.0.7:7100"""
+_WEIGHTS_EXAMPLES = """examples:
+  kvferry weights run-7/step-200 --checkpoint /models/step-200
+  kvferry weights run-7/step-200 --checkpoint /models/step-200 --rolling
+  kvferry weights --like decode-0
+  kvferry weights"""
 _WITHDRAW_EXAMPLES = """examples:
   kvferry withdraw prefill-0
   kvferry withdraw --undo prefill-0
@@ -372,6 +385,13 @@ _COMMANDS = {
         config=DrainConfig,
         examples=_DRAIN_EXAMPLES,
         main_flags=("--router", "--timeout", "--admin-key-file"),
+    ),
+    "weights": Command(
+        "Update the weights of a model's instances.",
+        _weights,
+        config=WeightsConfig,
+        examples=_WEIGHTS_EXAMPLES,
+        main_flags=("--checkpoint", "--handle", "--rolling", "--router", "--admin-key-file"),
     ),
     "withdraw": Command(
         "Stop using a faulty instance and the KV that it may have supplied.",

@@ -31,6 +31,7 @@ COMMANDS = (
     "status",
     "up",
     "verify",
+    "weights",
     "withdraw",
     "worker",
 )

@@ -1,4 +1,4 @@
-"""Options of ``kvferry doctor``, ``kvferry drain`` and ``kvferry withdraw``."""
+"""Options of ``kvferry doctor``, ``kvferry drain``, ``kvferry weights`` and ``kvferry withdraw``."""
 
 from __future__ import annotations
 
@@ -173,3 +173,33 @@ class WithdrawConfig(AdminClientOptions):
     router: str = router_option("Any router of the fleet.")
     kv_only: bool = option(False, "NAME is a model. Drop its KV, and keep all instances in service.")
     undo: bool = option(False, "Put the instance back into service.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class WeightsConfig(AdminClientOptions):
+    """Bring a model's instances to a version of its weights, and keep them there. Without arguments, show their weights."""
+
+    version: str = option(
+        "", "Name of the wanted weights. Never use one for two sets of weights.", operand="VERSION", variable="WEIGHTS_VERSION"
+    )
+    checkpoint: str = option(
+        "",
+        "Directory from which the instances load VERSION. Without this or --handle, update them yourself.",
+        variable="WEIGHTS_CHECKPOINT",
+        metavar="DIR",
+    )
+    handle: str = option("", "Fetch VERSION from a trainer: what publish_weights has returned.", variable="WEIGHTS_HANDLE")
+    rolling: bool = option(False, "Update one instance at a time instead of pausing all.", variable="WEIGHTS_ROLLING")
+    in_flight: str = option(
+        "",
+        "Whether running requests finish first, continue on the new weights, or end early.",
+        variable="WEIGHTS_IN_FLIGHT",
+        choices=("wait", "keep", "abort"),
+        default_text="wait",
+    )
+    like: str = option(
+        "", "Instead of VERSION, want the weights that this instance has.", variable="WEIGHTS_LIKE", metavar="NAME"
+    )
+    clear: bool = option(False, "Let any weights serve again.", variable="WEIGHTS_CLEAR")
+    model: str = option("", "The model, if the fleet serves several.", variable="WEIGHTS_MODEL", metavar="NAME")
+    router: str = router_option("Any router of the fleet.")

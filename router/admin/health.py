@@ -170,7 +170,7 @@ class HealthTracker:
         now = self._clock.now()
         records = {each.instance.label: each for each in registry.records.values()}
         for name, record in records.items():
-            yield name, _assess(record, self._loading, now)
+            yield name, _assess(record, registry, self._loading, now)
         missing = self.instances.keys() - records.keys()
         nodes = {str(node.address.node): node for node in registry.nodes()} if missing else {}
         for name in sorted(missing):
@@ -189,8 +189,11 @@ class HealthTracker:
                 yield name, replace(last, state="gone", cause=_GONE_CAUSE, gone_at=now)
 
 
-def _assess(record: Record, loading: Loading, now: float) -> Health:
-    if record.is_paused:
+def _assess(record: Record, registry: Registry, loading: Loading, now: float) -> Health:
+    name = record.instance.name
+    if record.is_ready and name in registry.outdated:
+        return Health(record, "not_ready", redact(registry.outdated[name]))
+    if registry.is_engine_paused(name):
         return Health(record, "paused")
     if record.is_ready:
         return Health(record, "ready")

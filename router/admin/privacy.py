@@ -27,7 +27,7 @@ def needs_admin(method: str, request: object) -> bool:
         return bool(request.prefix.text or request.prefix.token_ids or request.prefix.key)
     if isinstance(request, pb.ListPrefixesRequest):
         return bool(request.key) or request.HasField("tenant")
-    return method in ACTIONS or method in ("AuditPrompt", "LiftSuspensions", "ProbeLinks", "WithdrawInstance")
+    return method in ACTIONS or method in ("AuditPrompt", "LiftSuspensions", "ProbeLinks", "UpdateWeights", "WithdrawInstance")
 
 
 def conceal(message: Any) -> None:

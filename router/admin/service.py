@@ -52,6 +52,7 @@ from kvferry.router.admin.splits import describe_splits, export_split_metrics, l
 from kvferry.router.admin.store_advice import list_store_advice
 from kvferry.router.admin.traffic import Traffic
 from kvferry.router.admin.unequal_members import list_setting_warnings, list_speed_warnings
+from kvferry.router.admin.weight_updates import WeightUpdates
 from kvferry.router.admin.withdrawing import Withdrawer
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
@@ -154,6 +155,9 @@ class AdminService:
         )
         backend.vllm.withdrawals.get_audit_key = get_audit_key
         backend.sglang.withdrawals.get_audit_key = get_audit_key
+        backend.vllm.weights.get_audit_key = get_audit_key
+        backend.sglang.weights.get_audit_key = get_audit_key
+        self._weights = WeightUpdates((backend.vllm, backend.sglang), self._plane, peers=cluster.peers, shared=cluster.shared)
         self._findings = Findings(
             self.fleet,
             self._auditor,
@@ -327,13 +331,15 @@ class AdminService:
                 response = self._operations.list_operations(request)
             case "WithdrawInstance":
                 response = await self.withdrawer.serve(request, caller)
+            case "UpdateWeights":
+                response = await self._weights.serve(request, caller)
             case "LiftSuspensions":
                 response = await self._lift_suspensions(request.instance, caller)
             case "LocatePrefix":
                 response = await self._locate_prefix(request, caller)
             case _:
                 response = await self._plane.call(method, request, caller)
-        if method in (*ACTIONS, "WithdrawInstance"):  # The caller's next call may reach another router.
+        if method in (*ACTIONS, "UpdateWeights", "WithdrawInstance"):  # The caller's next call may reach another router.
             await self._shared.sync_now()
         if not is_admin:
             conceal(response)
@@ -429,6 +435,7 @@ class AdminService:
         response.warnings.sort(key=lambda each: (each.severity != "error", not each.affects_clients))
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)
+        response.wanted_weights.update(self._weights.list_wanted())
         response.num_requests_running = self._peers.count_requests()
         response.refresh_seconds = self.fleet.get_refresh_seconds()
         return response
@@ -442,6 +449,9 @@ class AdminService:
         instances = overview.describe_instances(
             members, self._health.instances, with_gone=not request.instance, described=described, others=others
         )
+        loaded = self._weights.list_loaded()
+        for instance in instances:
+            instance.weights = loaded.get(instance.url, "")
         response.instances.extend(take_page(instances, request, response))
         return response
 

@@ -131,6 +131,9 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
         return f"degraded: {stalls[0]}"
     if rejecting := next((record for record in registry.records.values() if record.rejects_key), None):
         return f"degraded: {describe_rejected_key(rejecting)}"
+    for record in registry.records.values():
+        if cause := registry.outdated.get(record.instance.name):
+            return f"degraded: {record.instance.label} gets no requests: {redact(cause)}"
     if paused := [record.instance.label for record in registry.records.values() if record.is_paused]:
         return f"paused: {', '.join(paused)}"
     # Suspect pairs of announced workers do not count: usually one worker has left and its entry is about to expire.

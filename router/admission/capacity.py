@@ -12,7 +12,7 @@ from kvferry.router.admission.queue import Entry
 from kvferry.router.admission.room import awaits_first_timing, exceeds_slow_start, has_decode_room, has_prefill_room
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.demand import Demand, has_prompt
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
@@ -153,8 +153,3 @@ class Capacity:
     def count_prefills(self, demand: Demand) -> int:
         """Return the number of instances that share a request's prefill load, which is at least 1."""
         return max(1, len(set(self.list_prefills(demand))))
-
-
-def has_prompt(demand: Demand) -> bool:
-    """Return whether a request needs prefill, unlike one that tokenizes text or reads a stored response."""
-    return bool(demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes)

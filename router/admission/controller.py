@@ -8,14 +8,14 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvferry.router.admission import shedding
-from kvferry.router.admission.capacity import Capacity, Headroom, has_prompt
+from kvferry.router.admission.capacity import Capacity, Headroom
 from kvferry.router.admission.lanes import Lanes
 from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.queue import Entry, TenantQueue
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.admission.shares import Shares
 from kvferry.router.fleet.instances import REFERENCE
-from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.demand import Demand, has_prompt
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler
 

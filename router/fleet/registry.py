@@ -45,6 +45,8 @@ class Registry:
         self.records: dict[str, Record] = {}
         self.ledger = Ledger()
         self.withdrawn: set[str] = set()  # Faulty instances, which are not even a last resort.
+        self.outdated: dict[str, str] = {}  # Why an instance's weights keep it from serving. It then counts as paused.
+        self._paused: set[str] = set()  # The instances whose engines are paused.
         self.stalled_links = StalledLinks()
         self.name_clashes = NameClashes()
         self.superseded: list[NodeInfo] = []  # Listed nodes that a newer one of their name hides.
@@ -110,6 +112,7 @@ class Registry:
             if name not in self.records:
                 record = self._unlisted.pop(name)[0] if name in self._unlisted else Record(instance, last_chosen=order)
                 self.records[name] = record
+                self._apply_pause(name)
                 self._table.reindex_with_partners(record)
         self._table.add_probe_pairs()
 
@@ -202,9 +205,26 @@ class Registry:
             self._table.apply_probe(status, error, now)
 
     def set_paused(self, name: str, *, is_paused: bool) -> None:
-        """Start or end an unlimited cooldown. A paused instance stays ready, but only gets requests as a last resort."""
-        if (record := self.records.get(name)) and record.is_paused != is_paused:
-            record.cooldown_until = math.inf if is_paused else -math.inf
+        """Start or end an unlimited cooldown. A paused instance stays ready, but gets no prompts."""
+        (self._paused.add if is_paused else self._paused.discard)(name)
+        self._apply_pause(name)
+
+    def is_engine_paused(self, name: str) -> bool:
+        """Return whether an instance itself is paused, and not merely outdated."""
+        return name in self._paused
+
+    def set_outdated(self, name: str, cause: str) -> None:
+        """Treat an instance as paused because of its weights, until the cause is empty."""
+        if cause:
+            self.outdated[name] = cause
+        else:
+            self.outdated.pop(name, None)
+        self._apply_pause(name)
+
+    def list_paused(self, model: str, engine: str) -> list[Record]:
+        """Return a model's ready instances that are paused or outdated."""
+        names = {name for side in _SIDES for name in self.list_ready(model, engine, side)}
+        return [self.records[name] for name in sorted(names) if self.records[name].is_paused]
 
     def pair_failed(self, pair: Pair, error: KvferryError, now: float) -> None:
         """Take a pair out of service until a probe succeeds. Both instances keep serving with other partners."""
@@ -341,7 +361,7 @@ class Registry:
 
     def can_serve(self) -> bool:
         return any(
-            side == _DECODE and (engine != SGLANG or any(self.find_ready(model, engine)))  # SGLang always needs a pair.
+            side == _DECODE and (engine != SGLANG or self._has_pair(model, engine))  # SGLang always needs a pair.
             for engine, model, side in self._table.ready.groups
         )
 
@@ -366,6 +386,17 @@ class Registry:
     def check_invariants(self) -> None:
         """Raise AssertionError if the indexes disagree with the pair table."""
         self._table.check_invariants()
+
+    def _has_pair(self, model: str, engine: str) -> bool:
+        """Return whether a model has a ready pair, or lacks one only while instances are paused for a weight update."""
+        if any(self.find_ready(model, engine)):
+            return True
+        return bool(self.list_ready(model, engine, _PREFILL) and self.list_paused(model, engine))
+
+    def _apply_pause(self, name: str) -> None:
+        is_paused = name in self._paused or name in self.outdated
+        if (record := self.records.get(name)) and record.is_paused != is_paused:
+            record.cooldown_until = math.inf if is_paused else -math.inf
 
     def _sample_live(self, model: str, engine: str, side: int, excluded: Collection[str]) -> dict[KvFormat, str]:
         """Return the name of one live instance for each KV format, without the weight version, which changes at run time."""

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from random import Random
 
 from kvferry.common.metrics import Metrics
-from kvferry.router.admission.capacity import has_prompt
 from kvferry.router.admission.gate import Gate
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
@@ -16,6 +15,7 @@ from kvferry.router.request.position import Position
 from kvferry.router.request.request_failures import RequestFailures
 from kvferry.router.request.suspicion import Suspicion
 from kvferry.router.request.timeline import Timeline
+from kvferry.router.scheduling.demand import has_prompt
 from kvferry.router.scheduling.policy import Flight
 from kvferry.router.scheduling.scheduler import Scheduler
 

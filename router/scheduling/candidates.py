@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from kvferry.router.fleet.blame import Target
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.registry import Record, Registry
-from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.demand import Demand, Failures, has_prompt
 
 __all__ = ["Candidates", "find_candidates", "has_alternative"]
 
@@ -17,6 +18,8 @@ __all__ = ["Candidates", "find_candidates", "has_alternative"]
 _MAX_FAILURES = 3
 # Full batches that differ by less than this fraction count as equal, so that a conversation can stay with its KV.
 _FILL_TOLERANCE = 0.05
+# This admits every cooldown but that of a paused instance, which is infinite.
+_ANY_COOLDOWN = sys.float_info.max
 
 
 @dataclass(slots=True)
@@ -113,6 +116,9 @@ def find_usable(registry: Registry, demand: Demand, failures: Failures, now: flo
     for records in ([each for each in standalone if each.is_ready], standalone):
         if decodes := _prefer_available(records, demand.num_tokens, excluded, suspended, now):
             yield [Candidates((), decodes, allows_local=True)]
+    # A paused engine can still tokenize text.
+    if not has_prompt(demand) and (paused := _select(standalone, 0, excluded, math.inf)):
+        yield [Candidates((), paused, allows_local=True)]
 
 
 def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Target]) -> bool:
@@ -136,7 +142,7 @@ def _find_pairs(
         if not demand.needs_handoff and has_alternative(registry, demand, {*failures.decodes, *failures.excluded, *suspended}):
             return  # A local prefill is better than a suspended instance or pair.
     for avoided in (failures.pairs, ()) if failures.pairs else ((),):
-        for max_cooldown in (now, math.inf):
+        for max_cooldown in (now, _ANY_COOLDOWN):
             yield _combine(registry, demand, failures, avoided, (), now, max_cooldown)
     if demand.needs_handoff:  # Even a suspect pair is better than none.
         no_prefills = {*failures.prefills, *failures.excluded}
@@ -173,7 +179,7 @@ def _combine(
 def _prefer_available(
     records: Iterable[Record], num_tokens: int, excluded: Collection[str], suspended: Collection[Target], now: float
 ) -> Sequence[Record]:
-    return _select(records, num_tokens, {*excluded, *suspended}, now) or _select(records, num_tokens, excluded, math.inf)
+    return _select(records, num_tokens, {*excluded, *suspended}, now) or _select(records, num_tokens, excluded, _ANY_COOLDOWN)
 
 
 def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[Target], max_cooldown: float) -> Sequence[Record]:

@@ -98,6 +98,11 @@ class Demand:
             self.block_hashes.update(dict.fromkeys(self.block_hashes, ()))
 
 
+def has_prompt(demand: Demand) -> bool:
+    """Return whether a request needs prefill, unlike one that tokenizes text or reads a stored response."""
+    return bool(demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes)
+
+
 @dataclass(slots=True)
 class Failures:
     """Where a request has failed. It uses ``pairs`` again only as a last resort, and the named standalone instances never.

@@ -26,6 +26,8 @@ HOUR = 3600.0
 DAY = 24 * HOUR
 MAX_CHANGES = 64
 """The most entries in either direction of one exchange, which keeps it short for both the router and the directory."""
+SPREAD_SECONDS = 1.0
+"""Other routers have read a change after this time."""
 
 _SYNC_SECONDS = 0.5
 # How long an admin call, a start or a stop waits for the directory and for other routers.

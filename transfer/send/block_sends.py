@@ -187,7 +187,9 @@ class BlockSender:
                 return None
             deadline = now + seconds
             shared.last_deadline = deadline
-            send = BlockSend(link, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages, None, traffic)
+            send = BlockSend(
+                link, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages, None, traffic
+            )
             sends[batch_id] = send
             if deadline < transmitter.sleeps_until:
                 shared.carrier.wake()

@@ -69,7 +69,7 @@ class WithdrawalMiddleware:
         except (msgspec.DecodeError, ValueError, RecursionError):
             await respond(send, 400, b'{"error": "the body is not a list of withdrawals"}')
             return
-        if order.withdrawals and not _is_authorized(scope, body):
+        if order.withdrawals and not is_signed(scope, body):
             await respond(send, 403, b'{"error": "the body is not signed with this engine\'s KVFERRY_AUDIT_KEY"}')
         elif reply := await self._exchange(order):
             await respond(send, 200, msgspec.json.encode(reply))
@@ -85,7 +85,8 @@ class WithdrawalMiddleware:
         return reply
 
 
-def _is_authorized(scope: Message, body: bytes) -> bool:
+def is_signed(scope: Message, body: bytes) -> bool:
+    """Return whether a router has signed a request with this engine's audit key, if the engine has one."""
     key = read_key()
     signature = get_header(scope, SIGNATURE_HEADER.encode())
     return not key or hmac.compare_digest(signature.encode(), sign_order(body, key).encode())

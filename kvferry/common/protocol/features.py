@@ -72,6 +72,8 @@ class OptionalFeature(StrEnum):
     HIT_COUNTS = "hit_counts"
     """The API server tells routers how many tokens of each prompt were cached."""
     ADAPTER_RECEIPTS = "adapter_receipts"
+    WANTED_WEIGHTS = "wanted_weights"
+    """The API server keeps a copy of the routers' wanted weights, and examines a checkpoint before an update."""
     TOKEN_CHECK = "token_check"  # noqa: S105
     """SGLang's API server refuses token IDs outside the vocabulary."""
     FAST_DISCONNECTS = "fast_disconnects"

@@ -19,12 +19,21 @@ class WeightStatus(msgspec.Struct, frozen=True, omit_defaults=True):
         failure: How an update has left the model unusable, if one has.
         accepts_any_version: Another connector does the hand-offs, and does not compare versions.
         age_seconds: How long ago the engine reported this, or None if it has yet to report.
+        checkpoint: The digest of the checkpoint files, if the weights come from those.
     """
 
     version: str = ""
     failure: str = ""
     accepts_any_version: bool = False
     age_seconds: float | None = 0.0
+    checkpoint: str = ""
+
+    @property
+    def name(self) -> str:
+        """What users call these weights: the version that they gave, ``checkpoint:DIGEST``, ``tensors:DIGEST``, or ""."""
+        if self.version == CHECKPOINT_VERSION:
+            return f"checkpoint:{self.checkpoint}" if self.checkpoint else ""
+        return self.version.removeprefix("version:")
 
     @property
     def salt(self) -> str | None:

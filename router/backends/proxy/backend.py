@@ -29,6 +29,9 @@ from kvferry.router.backends.proxy.miss_tracking import MissLedger
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.resume.moves import Mover
+from kvferry.router.backends.proxy.weights.calls import WeightCalls
+from kvferry.router.backends.proxy.weights.orders import WeightOrders
+from kvferry.router.backends.proxy.weights.updater import WeightUpdater
 from kvferry.router.backends.proxy.withdrawal.keeper import WithdrawalKeeper
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, Pair
@@ -59,6 +62,7 @@ class ProxyBackend(ABC, Generic[M]):
     """The instances that sidecars announce or ``--prefill`` and ``--decode`` name. It owns ``session``."""
 
     engine: ClassVar[str]
+    weight_calls: ClassVar[WeightCalls]
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.clock = cluster.clock
@@ -109,6 +113,23 @@ class ProxyBackend(ABC, Generic[M]):
         self._watches: dict[str, asyncio.Future[None]] = {}  # Health checks of instances that have left but still decode.
         self.withdrawals = WithdrawalKeeper(
             self.engine, self.monitors, clock=cluster.clock, registry=cluster.registry, shared=cluster.shared, spawn=cluster.spawn
+        )
+        self.weights = WeightOrders(
+            self.engine,
+            self.monitors,
+            cipher=cluster.cipher,
+            clock=cluster.clock,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            shared=cluster.shared,
+        )
+        self.weight_updater = WeightUpdater(
+            self.weights,
+            self.weight_calls,
+            clock=cluster.clock,
+            peers=cluster.peers,
+            registry=cluster.registry,
+            shared=cluster.shared,
         )
         self._names: dict[str, str] = {}  # By URL.
         self._static: dict[str, Role] = {}
@@ -176,6 +197,7 @@ class ProxyBackend(ABC, Generic[M]):
             elif now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS and name not in self._static:
                 self._forget(name)
         self.withdrawals.apply()
+        self.weights.apply()
         self._sweep()
         return instances
 
@@ -355,6 +377,8 @@ class ProxyBackend(ABC, Generic[M]):
         self._drained.discard(name)
         self._stopping.discard(name)
         self.registry.withdrawn.discard(name)
+        self.registry.set_outdated(name, "")
+        self.registry.set_paused(name, is_paused=False)
         self._suspensions.lift(name)
         del self._absent_since[name]
 

@@ -14,6 +14,7 @@ from pydantic_core import from_json
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
+from kvferry.common.protocol.wanted_weights import REVISION_HEADER
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION
 from kvferry.common.protocol.withdrawals import STATUS_HEADER, KvStatus, parse_status
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
@@ -73,6 +74,9 @@ class ProxyMonitor:
         reports_hits: Whether its usage has the cached tokens, if it omits them for a miss too. Otherwise None.
         reset_at: When it last seemed to restart.
         weights: A value that changes with its weights, or None if they are unknown.
+        weight_name: What users call its weights, or "" if they are unknown.
+        wanted_revision: The revision of its copy of the wanted weights, or None if it keeps none.
+        is_responding: It has reported its weights since its last failure, so it has not restarted unnoticed.
         speed_settings: The settings that affect its speed, as far as they are known.
         num_computed: The tokens that it has computed for this router.
     """
@@ -114,6 +118,9 @@ class ProxyMonitor:
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
         self.weights: object = None
+        self.weight_name = ""
+        self.wanted_revision: int | None = None
+        self.is_responding = False
         self.speed_settings: Mapping[str, str] = {}
         self._weight_version = ""
         self._listed_at = -math.inf
@@ -191,6 +198,10 @@ class ProxyMonitor:
     def request_step(self) -> None:
         """Have the next check advance ``progressed_after``, if an idle engine does not do so by itself."""
 
+    async def refresh_weights(self) -> None:
+        """Read its weights and whether it is paused, as of this call. Raises KvferryError."""
+        raise NotImplementedError
+
     def was_down_after(self, moment: float) -> bool:
         return max(self.reset_at, self._down_at) > moment
 
@@ -226,10 +237,22 @@ class ProxyMonitor:
     def _read_features(self, headers: Mapping[str, str]) -> None:
         """Apply the features that the response to a health check announces."""
         self.kv_status = parse_status(headers.get(STATUS_HEADER, ""))
+        revision = headers.get(REVISION_HEADER, "")
+        self.wanted_revision = int(revision) if revision.isdecimal() and len(revision) < 20 else None
         features = frozenset(headers.get(FEATURES_HEADER, "").replace(",", " ").split())
         if features != self.features:
             self.features = features
             self._update(can_resume=Feature.RESUME in features, can_prove=Feature.PROOF in features)
+
+    def _note_weights(self, name: str) -> None:
+        self.weight_name = name
+        self.is_responding = True
+
+    def _forget_weights(self) -> None:
+        """The instance has not responded, so it may come back with other weights."""
+        self.weight_name = ""
+        self.wanted_revision = None
+        self.is_responding = False
 
     def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Change the names in the instance's model list to those that clients use."""

@@ -12,6 +12,7 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.sglang.monitor import Monitor
+from kvferry.router.backends.sglang.weight_calls import SglangWeightCalls
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.payloads.bodies import write
@@ -29,6 +30,7 @@ class SglangBackend(ProxyBackend[Monitor]):
     """The backend for SGLang's bootstrap protocol. It works with any of SGLang's transfer backends."""
 
     engine = SGLANG
+    weight_calls = SglangWeightCalls()
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.catalog = cluster.catalog
@@ -57,6 +59,7 @@ class SglangBackend(ProxyBackend[Monitor]):
             await (monitor.check() if pair.is_aggregated else asyncio.sleep(_SUSPENSION_SECONDS))
         finally:
             self._move_requests(monitor)
+            await self.weights.check(monitor)
         if pair.is_aggregated:
             await self.withdrawals.check(monitor)
             self.prefixes.update(monitor)

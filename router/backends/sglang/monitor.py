@@ -116,6 +116,7 @@ class Monitor(ProxyMonitor):
             raise
         except KvferryError as error:
             self._settings = []
+            self._forget_weights()
             self._is_hung = isinstance(error, HungError)
             if isinstance(error, PeerUnavailableError) and not self._is_hung:
                 self.reset_at = self._clock.now()
@@ -127,6 +128,18 @@ class Monitor(ProxyMonitor):
             raise StoppingError("SGLang is shutting down", where=self._where)
         if self._unidentified and not is_paused:
             raise FingerprintMismatchError("the weights are unidentified", where=self._where, why=self._unidentified)
+
+    async def refresh_weights(self) -> None:
+        try:
+            async with running_timeout(_CHECK_SECONDS):
+                is_paused = await self._read_readiness()
+                await self._read_weights()
+        except (TimeoutError, ValueError, LookupError, TypeError) as error:
+            raise PeerUnavailableError("the instance has not reported its weights", where=self._where, why=repr(error)) from None
+        except PeerUnavailableError:
+            self._forget_weights()
+            raise
+        self._registry.set_paused(self.client.name, is_paused=is_paused)
 
     async def diagnose_handoff(self, error: KvferryError, pair: Pair, monitors: Sequence[Self]) -> KvferryError:
         """Narrow a refused hand-off down to the request, to its adapter or to a weight update in progress."""
@@ -160,11 +173,13 @@ class Monitor(ProxyMonitor):
             async with running_timeout(
                 _CHECK_SECONDS if self._settings else min(_FIRST_CHECK_SECONDS, max(_CHECK_SECONDS, self._stall_seconds))
             ):
+                is_paused = await self._read_readiness()
                 if not self._settings:
+                    # Without the plug-in, an instance that is still starting looks paused.
+                    if not (is_paused and self.features):
+                        await self._require_healthy()
+                        is_paused = await self._read_readiness()
                     await self._read_settings()
-                with await self.client.open("/ready", {}, allowed=(503,)) as response:
-                    self._read_features(response.headers)
-                    is_paused = response.status == 503 and self.features.isdisjoint(_NOT_PAUSED)
                 if self._take_listing_turn():
                     await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
@@ -185,6 +200,12 @@ class Monitor(ProxyMonitor):
             raise HungError("the SGLang scheduler is hung", where=self._where, why=why, hint="See --stall-timeout.")
         return is_paused
 
+    async def _read_readiness(self) -> bool:
+        """Return whether the instance is paused."""
+        with await self.client.open("/ready", {}, allowed=(503,)) as response:
+            self._read_features(response.headers)
+            return response.status == 503 and self.features.isdisjoint(_NOT_PAUSED)
+
     async def _read_weights(self) -> None:
         info = await self._get("/model_info")
         registry = self._registry
@@ -194,6 +215,7 @@ class Monitor(ProxyMonitor):
             self._update(kv_format=replace(self.instance.kv_format, settings=(*self._settings, version)))
         was_unidentified = bool(self._unidentified)
         self._unidentified = str(info.get("kvferry_unidentified_weights") or "")
+        self._note_weights("" if self._unidentified else self._weight_version)
         record = registry.records.get(self.client.name)
         if record and record.was_probed and was_unidentified != bool(self._unidentified):
             registry.note_change(self.instance.models, self._clock.now())
@@ -201,11 +223,13 @@ class Monitor(ProxyMonitor):
     def _is_stalled(self) -> bool:
         return self._running.count_running(self._alive_at) >= self._stall_seconds
 
-    async def _read_settings(self) -> None:
+    async def _require_healthy(self) -> None:
         with await self.client.open("/health", {}, allowed=(503,)) as response:
             if response.status == 503:  # It is starting, or its forward pass has timed out.
                 kind = HungError if self._is_hung else PeerUnavailableError
                 raise kind("the instance failed", where=self._where, why="/health returned HTTP 503")
+
+    async def _read_settings(self) -> None:
         info = await self._get("/server_info")
         role = self.instance.role.value
         if (mode := info["disaggregation_mode"]) != role:

@@ -25,6 +25,7 @@ from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.backends.vllm.prefetch import Prefetcher
+from kvferry.router.backends.vllm.weight_calls import VllmWeightCalls
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.blame import RolloutError, recast
 from kvferry.router.fleet.ids import shorten_id
@@ -52,6 +53,7 @@ class VllmBackend(ProxyBackend[Monitor]):
     """The backend for vLLM's ``kv_transfer_params`` protocol."""
 
     engine = VLLM
+    weight_calls = VllmWeightCalls()
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.metrics = cluster.metrics
@@ -116,6 +118,7 @@ class VllmBackend(ProxyBackend[Monitor]):
             raise
         finally:
             self._move_requests(monitor)
+            await self.weights.check(monitor)
         await self.withdrawals.check(monitor)
         if monitor.keeping.take_turn():
             _ = self.spawn(self._probe_keeping(monitor))

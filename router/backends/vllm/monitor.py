@@ -59,6 +59,8 @@ _CHECK_SECONDS = 5.0
 _CANARY_SECONDS = 2.0
 _PAUSE_CHECK_SECONDS = 0.5
 _FINGERPRINT_REFRESH_SECONDS = 5.0
+_REFRESH_SECONDS = 30.0
+_REFRESH_POLL_SECONDS = 0.05
 _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
@@ -263,6 +265,7 @@ class Monitor(ProxyMonitor):
                     next_scrape = now() + _IDLE_SCRAPE_SECONDS
         except PeerUnavailableError as failure:
             self._is_down = True
+            self._forget_weights()
             self.reset_at = now()
             self._scraper.reset()
             self._steps = StepReports()
@@ -271,6 +274,7 @@ class Monitor(ProxyMonitor):
             raise
         except TimeoutError:
             self._is_frozen = True
+            self._forget_weights()
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
             if self._count_pending_seconds() >= self._stall_seconds:
                 self._report_stall(self.client.name, error)
@@ -327,6 +331,23 @@ class Monitor(ProxyMonitor):
         self._weight_reports.add(status, received_at)
         self._publish_weights()
 
+    async def refresh_weights(self) -> None:
+        requested_at = self._clock.now()
+        try:
+            async with running_timeout(_REFRESH_SECONDS):
+                await self._read_health(())
+                # The engine reports only between steps.
+                while self._weight_reports.reported_at < requested_at:
+                    await asyncio.sleep(_REFRESH_POLL_SECONDS)
+                    await self._read_health(())
+                self._can_pause = True
+                await self._check_paused()
+        except TimeoutError:
+            raise PeerUnavailableError("the instance has not reported its weights", where=Where(peer=self.client.name)) from None
+        except PeerUnavailableError:
+            self._forget_weights()
+            raise
+
     async def fetch_weight_salt(self) -> str | None:
         """Return the salt of the engine's current weights in block keys, or None if it is unknown or the engine is in a step."""
         requested_at = self._clock.now()
@@ -345,7 +366,11 @@ class Monitor(ProxyMonitor):
         return status, self._clock.now()
 
     def _publish_weights(self) -> None:
-        self._weight_version = self._weight_reports.latest.version
+        latest = self._weight_reports.latest
+        # A report from before a failed check may be that of an earlier process.
+        if self._weight_reports.reported_at >= self.reset_at:
+            self._note_weights("" if latest.failure else latest.name)
+        self._weight_version = latest.version
         self._update_setting("weight_version", self._weight_reports.pairing_version)
 
     def _check_weights(self) -> None:

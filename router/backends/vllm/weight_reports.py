@@ -23,25 +23,25 @@ class WeightReports:
 
     def __init__(self) -> None:
         self.latest = WeightStatus()
-        self._reported_at = -math.inf
+        self.reported_at = -math.inf
         self._expired_at = -math.inf
 
     @property
     def pairing_version(self) -> str:
         """The version that the other instance of a pair must have, or "" if any will do."""
-        if self.latest.accepts_any_version or self._reported_at < self._expired_at:
+        if self.latest.accepts_any_version or self.reported_at < self._expired_at:
             return ""
         return self.latest.version
 
     def is_update(self, status: WeightStatus, received_at: float) -> bool:
         """Return whether ``status`` shows a successful update since the latest report."""
-        has_changed = self._reported_at > -math.inf and status.version not in ("", self.latest.version)
+        has_changed = self.reported_at > -math.inf and status.version not in ("", self.latest.version)
         return has_changed and not status.failure and self._is_newest(status, received_at)
 
     def add(self, status: WeightStatus, received_at: float) -> None:
         if self._is_newest(status, received_at):
             self.latest = status
-            self._reported_at = compute_report_time(status, received_at)
+            self.reported_at = compute_report_time(status, received_at)
 
     def note_peer_update(self, previous_version: str, seen_at: float) -> None:
         """Pair with any version until there is a report from after ``seen_at``, when a peer had left ``previous_version``.
@@ -53,4 +53,4 @@ class WeightReports:
             self._expired_at = max(self._expired_at, seen_at)
 
     def _is_newest(self, status: WeightStatus, received_at: float) -> bool:
-        return status.age_seconds is not None and compute_report_time(status, received_at) >= self._reported_at
+        return status.age_seconds is not None and compute_report_time(status, received_at) >= self.reported_at

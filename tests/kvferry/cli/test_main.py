@@ -26,7 +26,8 @@ def test_help_lists_every_command(arguments, status, capsys):
     assert main(arguments) == status
     listed = re.findall(r"^  (\w+)  +\S", capsys.readouterr().out, re.MULTILINE)
     assert (
-        " ".join(listed) == "up demo status doctor blocks verify links bench sim drain withdraw init certs router daemon worker"
+        " ".join(listed)
+        == "up demo status doctor blocks verify links bench sim drain weights withdraw init certs router daemon worker"
     )
 
 

@@ -102,7 +102,7 @@ async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_calle
             assert json.loads(capsys.readouterr().out) == [{"node": "a", "error": None, "blocks": 6}]
         assert len((await admin("ListOperations")).operations) == 1, "only the call with a key went through the router"
 
-        for_admins = {*ACTIONS, "ProbeLinks", "AuditPrompt", "LiftSuspensions", "WithdrawInstance"}
+        for_admins = {*ACTIONS, "ProbeLinks", "AuditPrompt", "LiftSuspensions", "UpdateWeights", "WithdrawInstance"}
         bodies = dict.fromkeys(METHODS.keys() - {*for_admins, "WatchEvents", "GetOperation"}, "{}")
         bodies |= {"ExplainRequest": '{"requestId": "r"}', "LocatePrefix": '{"prefix": {"requestId": "r"}}'}
         bodies["GetBlockMap"] = '{"instance": "a", "end": 64}'

@@ -403,6 +403,13 @@ _ADAPTER_RECEIPTS = Feature(
     parts=(Part(Place.HTTP_SERVER, start=server.start_adapter_receipts),),
 )
 
+_WANTED_WEIGHTS = Feature(
+    OptionalFeature.WANTED_WEIGHTS,
+    without="A router that restarts without a shared directory cannot learn here which weights are wanted, and `kvferry weights` "
+    "cannot check a checkpoint before it is loaded.",
+    parts=(Part(Place.HTTP_SERVER, start=server.start_wanted_weights),),
+)
+
 _LIVENESS = Feature(
     OptionalFeature.LIVENESS,
     without="Only SGLang's own checks detect a hung scheduler.",
@@ -428,5 +435,6 @@ FEATURES = (
     _TOKENIZE_TIME,
     _HIT_COUNTS,
     _ADAPTER_RECEIPTS,
+    _WANTED_WEIGHTS,
     _LIVENESS,
 )

@@ -99,6 +99,12 @@ def start_adapter_receipts(server: ApiServer) -> None:
     server.stack = ReceiptMiddleware(server.stack)
 
 
+def start_wanted_weights(server: ApiServer) -> None:
+    from kvferry.workers.wanted_weights import WantedWeightsMiddleware
+
+    server.stack = WantedWeightsMiddleware(server.stack)
+
+
 def start_liveness(server: ApiServer) -> None:
     # SGLang's watchdog detects a hung scheduler only during a batch, so kvferry adds its own check. That waits twice as long, so
     # that SGLang's watchdog, which logs more detail, fires first.

@@ -19,6 +19,7 @@ _FEATURES = (
     weights.WEIGHT_UPDATES,
     weights.WEIGHT_STATUS,
     server.ADAPTER_RECEIPTS,
+    server.WANTED_WEIGHTS,
     server.BATCH_SIZE,
     server.STEP_TIMES,
     server.BARE_PREFILLS,

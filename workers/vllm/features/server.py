@@ -134,6 +134,14 @@ ADAPTER_RECEIPTS = Feature(
     parts=(Part(Place.API_SERVER, start=server_hooks.start_adapter_receipts),),
 )
 
+WANTED_WEIGHTS = Feature(
+    OptionalFeature.WANTED_WEIGHTS,
+    without="A router that restarts without a shared directory cannot learn here which weights are wanted, and `kvferry weights` "
+    "cannot check a checkpoint before it is loaded.",
+    requires=_REQUIRES,
+    parts=(Part(Place.API_SERVER, start=server_hooks.start_wanted_weights),),
+)
+
 BATCH_SIZE = Feature(
     OptionalFeature.BATCH_SIZE,
     without="Routers estimate the size of the batch from the engine's metrics.",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header
-from kvferry.workers.vllm.identity.weights import EngineWeights, Origin, WeightIdentity, combine_identities
+from kvferry.workers.vllm.identity.weights import EngineWeights, Origin, WeightIdentity, combine_identities, unknown
 
 log = logging.getLogger(__name__)
 
@@ -74,15 +74,16 @@ class CoreStatus:
     def _refresh(self) -> None:
         try:
             ranks = self._read_ranks()
-            version = _name_version(combine_identities([rank.identity for rank in ranks]))
+            identity = combine_identities([rank.identity for rank in ranks])
             failure = max(rank.failure for rank in ranks)
         except Exception:
             # Reading the ranks' status can raise any error. After a collective RPC has failed on several ranks, vLLM may leave
             # their responses unread, and return them as the results of later RPCs.
             log.exception("the ranks did not report the state of their weights")
-            version = ""
+            identity = unknown("the ranks did not report")
             failure = "the ranks do not respond properly since a call failed" if self._has_rpc_failed else self._status.failure
-        self._status = replace(self._status, version=version, failure=failure)
+        checkpoint = identity.value if identity.origin is Origin.CHECKPOINT else ""
+        self._status = replace(self._status, version=_name_version(identity), checkpoint=checkpoint, failure=failure)
 
 
 class WeightStatusMiddleware:
@@ -113,7 +114,9 @@ class WeightStatusMiddleware:
             return
         versions = {core.version for core in cores}
         version = versions.pop() if len(versions) == 1 else ""
-        self._status = replace(cores[0], version=version, failure=max(core.failure for core in cores))
+        checkpoints = {core.checkpoint for core in cores}
+        checkpoint = checkpoints.pop() if len(checkpoints) == 1 else ""
+        self._status = replace(cores[0], version=version, checkpoint=checkpoint, failure=max(core.failure for core in cores))
         self._read_at = asyncio.get_running_loop().time()
 
 

@@ -21,6 +21,7 @@ from kvferry.workers.vllm.features.hooks import ServerHooks
 from kvferry.workers.vllm.server.middleware import ServerContext
 from kvferry.workers.vllm.server.rendering import add_rendering_routes
 from kvferry.workers.vllm.server.shutdown import delay_shutdown
+from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 
 
 def start_tokenize_time(context: ServerContext) -> None:
@@ -41,6 +42,10 @@ def start_weight_status(context: ServerContext) -> None:
 
 def start_adapter_receipts(context: ServerContext) -> None:
     context.app = ReceiptMiddleware(context.app)
+
+
+def start_wanted_weights(context: ServerContext) -> None:
+    context.app = WantedWeightsMiddleware(context.app)
 
 
 def start_batch_size(context: ServerContext) -> None:

@@ -29,11 +29,10 @@ from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads import bodies
+from kvferry.router.shared.state import SPREAD_SECONDS
 
 audit = logging.getLogger("kvferry.audit")
 
-# Other routers have read an order after this time, so the caller's next request may go to any of them.
-_SPREAD_SECONDS = 1.0
 _NO_SUCH_ROUTE = b'{"detail":"Not Found"}'
 
 
@@ -87,8 +86,8 @@ class AdapterRoutes:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         response = await asyncio.shield(task)
-        if response.status == 200 and self._peers.has_any():
-            await asyncio.sleep(_SPREAD_SECONDS)
+        if response.status == 200 and self._peers.has_any():  # The caller's next request may reach another router.
+            await asyncio.sleep(SPREAD_SECONDS)
         return response
 
     async def _call_and_log(self, body: dict[str, Any], headers: dict[str, str], caller: str, *, is_load: bool) -> web.Response:

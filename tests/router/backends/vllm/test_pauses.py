@@ -45,5 +45,8 @@ async def test_router_stays_ready_while_all_instances_are_paused():
         assert (await router.http.get("/ready")).status_code == 200
         why = "all of its prefill instances are paused"
         await router.until(lambda body: {each["why"] for each in body["models"].values()} == {why})
+        assert not any(server.asked for server in (*router.prefill, *router.decode))
+        for server in (*router.prefill, *router.decode):
+            server.paused = False
         hold.set()
         assert [(each.json()["text"], each.json()["kvferry"]["attempts"]) for each in await waiting] == [(ANSWER, 1)] * 2

@@ -1,0 +1,188 @@
+"""Serves UpdateWeights: checks an operator's call, turns it into an order, and reports how far the instances have got."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvferry.common.protocol.wanted_weights import MAX_VERSION_CHARS
+from kvferry.common.redact import redact
+from kvferry.common.values import format_count
+from kvferry.errors import InvalidRequestError, NotFoundError, PeerUnavailableError
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.control.plane import ControlPlane
+from kvferry.router.admission.peers import Peers
+from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
+from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
+from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
+
+_MAX_NAMED = 16
+
+
+class WeightUpdates:
+    def __init__(self, backends: Sequence[ProxyBackend[Any]], plane: ControlPlane, *, peers: Peers, shared: SharedState) -> None:
+        self._backends = backends
+        self._plane = plane
+        self._peers = peers
+        self._shared = shared
+
+    async def serve(self, request: pb.UpdateWeightsRequest, caller: str) -> pb.UpdateWeightsResponse:
+        """Raises KvferryError."""
+        _validate(request)
+        await self._shared.sync_now()
+        backend, model = self._find_model(request.model)
+
+        async def update_weights(_fleet: object, _request: object, operation: pb.Operation) -> None:
+            await self._update(backend, model, request, operation)
+
+        return pb.UpdateWeightsResponse(operation=await self._plane.start(update_weights, request, caller))
+
+    def list_wanted(self) -> dict[str, str]:
+        """Return the wanted version of each model that has one."""
+        orders = [order for backend in self._backends for order in backend.weights.list_all()]
+        return {order.model: order.version for order in orders if order.version}
+
+    def list_loaded(self) -> dict[str, str]:
+        """Return the name of each instance's weights, by its URL."""
+        return {name: each.weight_name for backend in self._backends for name, each in backend.monitors.items()}
+
+    def _find_model(self, name: str) -> tuple[ProxyBackend[Any], str]:
+        """Return the backend and the first name of a base model. A model without instances is known by its order."""
+        found: dict[str, tuple[ProxyBackend[Any], str]] = {}
+        for backend in self._backends:
+            for order in backend.weights.list_all():
+                if order.version:
+                    found[order.model] = backend, order.model
+            for url, monitor in backend.monitors.items():
+                names = get_base_models(monitor)
+                if url in backend.registry.records and ANY_MODEL not in names:
+                    found |= dict.fromkeys(names, (backend, names[0]))
+        choices = list(dict.fromkeys(found.values()))
+        if name in found or (not name and len(choices) == 1):
+            return found[name] if name else choices[0]
+        if not choices:
+            raise NotFoundError("no vLLM or SGLang instance has reported its model", hint="See `kvferry status`.", field="model")
+        hint = f"Name one of: {', '.join(sorted(model for _, model in choices)[:_MAX_NAMED])}."
+        if name:
+            raise NotFoundError(f"model: {name!r} is not a base model of the fleet", hint=hint, field="model")
+        raise InvalidRequestError("model: must be given, because the fleet serves several", hint=hint, field="model")
+
+    async def _update(
+        self, backend: ProxyBackend[Any], model: str, request: pb.UpdateWeightsRequest, operation: pb.Operation
+    ) -> None:
+        operation.summary = f"checking the instances of {model}"
+        monitors = await backend.weight_updater.read_instances(model)
+        previous = backend.weights.get(model)
+        order = await _draft_order(backend, model, request, monitors)
+        backend.weights.put(order)
+        report = partial(setattr, operation, "summary")
+        await backend.weight_updater.apply(order, report)
+        _describe_outcome(backend, order, operation)
+        has_reached_any = any(each.weight_name == order.version for each in backend.weights.list_instances(model))
+        if operation.error and order.is_replayable and not has_reached_any:
+            # The weights are probably unusable, so the instances that are still intact go back to work.
+            restored = replace(previous or WeightOrder(model, "", 0), stamp=backend.weights.draw_stamp(model), is_done=False)
+            backend.weights.put(restored)
+            await backend.weight_updater.apply(restored)
+            operation.summary = f"no instance has {order.version}, so {restored.version or 'any version'} serves again"
+        if self._peers.has_any():  # The caller's next request may reach another router.
+            await asyncio.sleep(SPREAD_SECONDS)
+        if operation.error:
+            hint = "Remove the cause, and repeat the call."
+            raise PeerUnavailableError(operation.error, why=operation.results[0].error, hint=hint)
+
+
+def _validate(request: pb.UpdateWeightsRequest) -> None:
+    if sum(map(bool, (request.version, request.like_instance, request.clear))) != 1:
+        raise InvalidRequestError("give exactly one of version, like_instance and clear")
+    version = request.version
+    if len(version) > MAX_VERSION_CHARS or not version.isprintable() or version != version.strip():
+        what = f"version: must have at most {MAX_VERSION_CHARS} printable characters, without surrounding spaces"
+        raise InvalidRequestError(what, field="version")
+    has_source = bool(request.checkpoint or request.handle)
+    if (request.checkpoint and request.handle) or (has_source and not version):
+        raise InvalidRequestError("give either checkpoint or handle, with a version")
+    if (request.rolling or request.in_flight) and not has_source:
+        raise InvalidRequestError("rolling and in_flight need a checkpoint or a handle")
+    if request.in_flight not in ("", *InFlight):
+        raise InvalidRequestError(f"in_flight: must be one of {', '.join(InFlight)}", field="in_flight")
+
+
+async def _draft_order(
+    backend: ProxyBackend[Any], model: str, request: pb.UpdateWeightsRequest, monitors: Sequence[ProxyMonitor]
+) -> WeightOrder:
+    """Return the order for a call. Raises KvferryError, before any instance has been disturbed, if it cannot work."""
+    version = _read_version(request.like_instance, monitors) if request.like_instance else request.version
+    has_source = bool(request.checkpoint or request.handle)
+    digest = await _examine_all(backend, request.checkpoint, monitors) if has_source else ""
+    previous = backend.weights.get(model)
+    if previous and previous.version == version and digest and previous.digest not in ("", digest):
+        why = "instances with one version share their KV"
+        raise InvalidRequestError(f"version: {version!r} already names other weights", why=why, hint="Choose a new one.")
+    serving = {each.weight_name for each in monitors if previous is None or previous.allows(each.weight_name)}
+    return WeightOrder(
+        model,
+        version,
+        backend.weights.draw_stamp(model),
+        checkpoint=request.checkpoint,
+        handle=request.handle,
+        digest=digest,
+        in_flight=InFlight(request.in_flight or InFlight.WAIT),
+        is_rolling=request.rolling,
+        tolerated=tuple(sorted(serving)) if request.rolling else (),
+        # An unfinished update may have left instances paused. Otherwise a trainer that updates them itself also resumes them.
+        is_done=not has_source and (previous is None or previous.is_done),
+    )
+
+
+def _read_version(name: str, monitors: Sequence[ProxyMonitor]) -> str:
+    for monitor in monitors:
+        if name.rstrip("/") in (monitor.client.name, monitor.instance.label):
+            if not monitor.weight_name:
+                hint = "Name its weights, or resume it and send it one request, and then repeat the call."
+                raise InvalidRequestError(f"like_instance: {redact(name)} has not identified its weights", hint=hint)
+            return monitor.weight_name
+    hint = "Use a name or URL from `kvferry status`."
+    raise NotFoundError(f"like_instance: {redact(name)!r} is not a responding instance of the model", hint=hint)
+
+
+async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Sequence[ProxyMonitor]) -> str:
+    """Return the digest of a checkpoint. It fails only if no instance can load it, so that one instance holds up no update."""
+    if not monitors:
+        raise PeerUnavailableError("no instance of the model responds", hint="See `kvferry status`.")
+    examining = (backend.weight_updater.examine(each, checkpoint) for each in monitors)
+    results = await asyncio.gather(*examining, return_exceptions=True)
+    errors = [each for each in results if isinstance(each, BaseException)]
+    if len(errors) == len(results):
+        raise errors[0]
+    digests = {each for each in results if isinstance(each, str) and each}
+    if len(digests) > 1:
+        hint = "Wait until all hosts have the whole checkpoint, and repeat the call."
+        raise PeerUnavailableError(f"the instances see different weights in {checkpoint!r}", hint=hint)
+    return digests.pop() if digests else ""
+
+
+def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation: pb.Operation) -> None:
+    monitors = backend.weights.list_instances(order.model)
+    for monitor in monitors:
+        label = monitor.instance.label
+        name = monitor.client.name
+        if failure := backend.weights.get_failure(order, name):
+            operation.results.add(instance=label, error=redact(failure))
+        elif not monitor.is_responding and order.version:
+            operation.notes.append(f"{label} does not respond, and gets no requests until it has {order.version}.")
+        elif cause := backend.registry.outdated.get(name):
+            operation.notes.append(f"{label} gets no requests: {cause}")
+    if operation.results:
+        operation.error = f"the update has failed on {', '.join(each.instance for each in operation.results[:_MAX_NAMED])}"
+    num_updated = sum(each.weight_name == order.version for each in monitors)
+    operation.summary = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
+    if not order.version:
+        operation.summary = f"any weights may serve {order.model}"

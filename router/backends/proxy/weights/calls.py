@@ -1,0 +1,56 @@
+"""The engines' own calls that update an instance's weights. A failure here blames no instance."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Mapping
+from typing import Any, Protocol
+
+from kvferry.errors import PeerUnavailableError, Where
+from kvferry.router.backends.proxy.client import Client, quote_response
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
+from kvferry.router.payloads.bodies import write
+
+_SERVER_ERRORS = tuple(range(500, 600))
+_CHECK_SECONDS = 10.0
+_MAX_MISSED_CHECKS = 3
+
+
+class WeightCalls(Protocol):
+    """One engine's calls. Each can be repeated, and raises KvferryError if it fails."""
+
+    async def check(self, client: Client) -> None:
+        """Fail if the instance cannot take an update now. This changes nothing."""
+
+    async def pause(self, client: Client, in_flight: InFlight) -> None: ...
+
+    async def load(self, client: Client, order: WeightOrder) -> None:
+        """Load the order's weights, and name them with its version."""
+
+    async def resume(self, client: Client) -> None: ...
+
+
+async def post(client: Client, path: str, fields: Mapping[str, Any], headers: Mapping[str, str] | None = None) -> bytes:
+    """Return the body of a successful response. Raises PeerUnavailableError."""
+    headers = {**client.key.get_headers(), **(headers or {}), "content-type": "application/json"}
+    with await client.open(path, headers, write(fields), allowed=_SERVER_ERRORS) as response:
+        body = await response.read()
+    if response.status != 200:
+        why = quote_response(path.partition("?")[0], response.status, body)
+        raise PeerUnavailableError("the instance refused the call", where=Where(peer=client.name), why=why)
+    return body
+
+
+async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[None]) -> None:
+    """Wait for a call for as long as the instance's API server responds, because a load or a pause can take any time."""
+    task = asyncio.ensure_future(call)
+    num_missed = 0
+    try:
+        while not (await asyncio.wait([task], timeout=_CHECK_SECONDS))[0]:
+            num_missed = 0 if await monitor.check_alive(_CHECK_SECONDS) else num_missed + 1
+            if num_missed >= _MAX_MISSED_CHECKS and not task.done():
+                raise PeerUnavailableError("the instance has stopped responding", where=Where(peer=monitor.client.name))
+        task.result()
+    finally:
+        task.cancel()

@@ -1,0 +1,205 @@
+"""Keeps each model's wanted weights equal on all routers and instances, and requests away from the instances that lack them.
+
+Each health check compares the router's order with the instance's copy, and the newer one replaces the other. So a router that
+shares no directory still has the order after a restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from kvferry.clock import Clock
+from kvferry.common.protocol.wanted_weights import PATH, Copy, Query, Reply
+from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
+from kvferry.errors import KvferryError, PeerUnavailableError, Where
+from kvferry.router.admission.peers import Peers
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.weights.plan import WeightOrder, explain_lack
+from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
+from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.cipher import Cipher
+from kvferry.router.shared.state import DAY, SharedState
+
+_ORDER_SECONDS = 3650 * DAY  # Every shared entry needs an expiry.
+_MAX_MODELS = 1024
+_MAX_FAILURES = 4096
+_COPY_SECONDS = 5.0
+_EXAMINE_SECONDS = 300.0  # That reads a little of each tensor, perhaps from a cold network file system.
+
+
+class Claim(msgspec.Struct, frozen=True):
+    """Says that ``router`` is applying a model's order, and is about to pause ``instances`` or has done so."""
+
+    router: str
+    instances: tuple[str, ...] = ()
+
+
+class _Failure(msgspec.Struct, frozen=True):
+    stamp: int
+    why: str
+
+
+class WeightOrders:
+    """The orders for the instances of one engine.
+
+    Attributes:
+        get_audit_key: Returns the key that signs queries.
+    """
+
+    def __init__(
+        self,
+        engine: str,
+        monitors: Mapping[str, ProxyMonitor],
+        *,
+        cipher: Cipher,
+        clock: Clock,
+        peers: Peers,
+        registry: Registry,
+        shared: SharedState,
+    ) -> None:
+        self.get_audit_key: Callable[[], str] = lambda: ""
+        self._monitors = monitors
+        self._cipher = cipher
+        self._clock = clock
+        self._peers = peers
+        self._registry = registry
+        self._shared = shared
+        self._orders = shared.add_topic(f"{engine}-weights", WeightOrder, _ORDER_SECONDS, _MAX_MODELS)
+        self._claims = shared.add_topic(f"{engine}-weight-claims", Claim, DAY, _MAX_MODELS)
+        self._failures = shared.add_topic(f"{engine}-weight-failures", _Failure, DAY, _MAX_FAILURES)
+        self._orders.on_receive = self._follow_other_router
+        self._claims.on_receive = self._follow_other_router
+
+    def get(self, model: str) -> WeightOrder | None:
+        return self._orders.get(model)
+
+    def list_all(self) -> list[WeightOrder]:
+        return list(self._orders.read().values())
+
+    def find(self, monitor: ProxyMonitor) -> WeightOrder | None:
+        """Return the order for an instance's model, under any of its names."""
+        orders = filter(None, map(self.get, get_base_models(monitor)))
+        return max(orders, key=lambda each: each.revision, default=None)
+
+    def list_instances(self, model: str) -> list[ProxyMonitor]:
+        """Return a model's listed instances, whether or not they are ready."""
+        records = self._registry.records
+        return [each for name, each in self._monitors.items() if name in records and model in get_base_models(each)]
+
+    def draw_stamp(self, model: str) -> int:
+        """Return the stamp of a new order."""
+        previous = self.get(model)
+        now = round(self._shared.to_fleet_time(self._clock.now()) * 1e6)
+        return max(now, previous.stamp + 1) if previous else now
+
+    def put(self, order: WeightOrder) -> None:
+        """Put an order in force, unless there is a newer one."""
+        self._orders.put(order.model, order, version=order.revision)
+        self.apply()
+
+    def get_claim(self, model: str) -> Claim | None:
+        """Return the claim of a router that is running."""
+        claim = self._claims.get(model)
+        return None if claim is None or self._peers.has_stopped(claim.router) else claim
+
+    def set_claim(self, model: str, claim: Claim | None) -> None:
+        if claim is None:
+            self._claims.remove(model)
+        else:
+            self._claims.put(model, claim)
+        self.apply()
+
+    def get_failure(self, order: WeightOrder, name: str) -> str:
+        """Return why the last attempt to apply an order to an instance has failed, or ""."""
+        failure = self._failures.get(name)
+        return failure.why if failure and failure.stamp == order.stamp else ""
+
+    def set_failure(self, order: WeightOrder, name: str, why: str) -> None:
+        if why:
+            self._failures.put(name, _Failure(order.stamp, why))
+        else:
+            self._failures.remove(name)
+
+    def apply(self) -> None:
+        """Tell the registry which instances must get no requests. Call this when instances may have arrived."""
+        if self._orders.read():
+            for monitor in self._monitors.values():
+                self.apply_to(monitor)
+
+    def apply_to(self, monitor: ProxyMonitor) -> None:
+        self._registry.set_outdated(monitor.client.name, self._explain(monitor))
+
+    async def check(self, monitor: ProxyMonitor) -> None:
+        """Complete a health check, whether or not it has passed."""
+        order = self.find(monitor)
+        if monitor.wanted_revision not in (None, order.revision if order else 0):
+            with contextlib.suppress(KvferryError):
+                await self.exchange(monitor)
+            order = self.find(monitor)
+        self.apply_to(monitor)
+        if order and order.version and not monitor.weight_name:
+            monitor.request_step()  # vLLM identifies weights that were written directly only in a step.
+
+    async def exchange(self, monitor: ProxyMonitor, checkpoint: str = "") -> Reply:
+        """Compare the order with an instance's copy, and have the instance examine ``checkpoint``. Raises KvferryError."""
+        client = monitor.client
+        where = Where(peer=client.name)
+        body = msgspec.json.encode(Query(self._build_copy(monitor), checkpoint))
+        headers = {"content-type": "application/json", SIGNATURE_HEADER: sign_order(body, self.get_audit_key())}
+        try:
+            async with running_timeout(_EXAMINE_SECONDS if checkpoint else _COPY_SECONDS):
+                status, answer = await client.fetch(PATH, {**headers, **client.key.get_headers()}, body)
+            reply = msgspec.json.decode(answer, type=Reply)
+        except TimeoutError:
+            raise PeerUnavailableError(f"{PATH} timed out", where=where) from None
+        except msgspec.DecodeError:
+            hint = "Give the router the engine's KVFERRY_AUDIT_KEY and --engine-api-key-file."
+            raise PeerUnavailableError(f"{PATH} returned HTTP {status}", where=where, hint=hint) from None
+        monitor.wanted_revision = reply.copy.revision
+        self._adopt(reply.copy, monitor)
+        return reply
+
+    def _build_copy(self, monitor: ProxyMonitor) -> Copy:
+        order = self.find(monitor)
+        if order is None:
+            return Copy()
+        encoded = msgspec.json.encode(order)
+        return Copy(order.revision, encoded, self._cipher.sign(encoded))
+
+    def _adopt(self, copy: Copy, monitor: ProxyMonitor) -> None:
+        """Take an instance's copy, if a router has signed it. Otherwise one instance could make all others load any path."""
+        if not copy.order or not hmac.compare_digest(copy.signature.encode(), self._cipher.sign(copy.order).encode()):
+            return
+        with contextlib.suppress(msgspec.DecodeError):
+            order = msgspec.json.decode(copy.order, type=WeightOrder)
+            known = self.get(order.model)
+            if order.model in get_base_models(monitor) and (known is None or known.revision < order.revision):
+                self.put(order)
+
+    def _explain(self, monitor: ProxyMonitor) -> str:
+        """Return why an instance must get no requests, or ""."""
+        name = monitor.client.name
+        order = self.find(monitor)
+        if order is None:
+            may_lack = ANY_MODEL in monitor.instance.models and any(each.version for each in self.list_all())
+            return "it has not reported its model, for which a version may be wanted" if may_lack else ""
+        claim = self.get_claim(order.model)
+        if claim and name in claim.instances:
+            return f"the routers are updating it to {order.version!r}"
+        if order.allows(monitor.weight_name):
+            return ""
+        is_paused = self._registry.is_engine_paused(name)
+        return explain_lack(order, monitor.weight_name, self.get_failure(order, name), is_paused=is_paused)
+
+    def _follow_other_router(self, model: str, _: object) -> None:
+        """Another router has changed an order or a claim, so some instances have probably changed too."""
+        for monitor in self.list_instances(model):
+            if monitor.client.name in self._registry.outdated:
+                self._registry.check_soon(monitor.client.name)
+        self.apply()

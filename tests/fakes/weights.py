@@ -1,0 +1,130 @@
+"""Fake vLLM and SGLang servers whose weights can be updated, with the engines' own routes and kvferry's real middleware."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import numpy as np
+from aiohttp import web
+from safetensors.numpy import load_file, save_file
+
+from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
+from kvferry.common.protocol.wanted_weights import PATH, REVISION_HEADER
+from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus
+from kvferry.workers.wanted_weights import WantedWeightsMiddleware
+from tests.fakes.sglang import FakeSglang
+from tests.fakes.vllm import FakeVllm
+
+
+def write_checkpoint(directory: Path, content: int) -> str:
+    directory.mkdir(exist_ok=True)
+    save_file({"weight": np.array([content])}, directory / "model.safetensors")
+    return str(directory)
+
+
+class UpdatableEngine:
+    """An engine of the model ``m``.
+
+    Attributes:
+        content: The number in the checkpoint that it has loaded.
+        served: The content with which it has run each request.
+        calls: The pauses, loads and resumes that it has received.
+        gate: A load waits for this event.
+        load_error: If set, a load fails with it and changes nothing.
+    """
+
+    def __init__(self, engine, role, kept):
+        self.is_vllm = engine == "vllm"
+        self.inner = FakeVllm(kept) if self.is_vllm else FakeSglang(role)
+        self.inner.models = ("m",)
+        self.served = []
+        self.calls = []
+        self.gate = asyncio.Event()
+        self.gate.set()
+        self.load_error = ""
+        self.is_down = False
+        self.url = ""
+        self.restart()
+
+    def restart(self):
+        self.content = 0
+        self.version = ""
+        self.is_paused = False
+        self._middleware = WantedWeightsMiddleware(_respond_empty)
+
+    async def handle(self, request):
+        if self.is_down:
+            return web.Response(status=502)
+        if request.path == PATH:
+            start, body = await self._call_middleware(request)
+            return web.Response(status=start["status"], body=body["body"])
+        if request.path in ("/health", "/ready"):
+            return await self._report(request)
+        if (response := await self._control(request)) is not None:
+            return response
+        self.inner.paused = self.is_paused
+        self.inner.info = {"served_model_name": "m", "data": [{"id": "m"}], "weight_version": self.version or "default"}
+        if request.path == "/v1/completions" and "x-request-id" in request.headers:
+            self.served.append("paused" if self.is_paused else self.content)
+        return await self.inner.handle(request)
+
+    async def _report(self, request):
+        start, _ = await self._call_middleware(request)
+        headers = {REVISION_HEADER: dict(start["headers"])[REVISION_HEADER.encode()].decode()}
+        if not self.is_vllm:
+            # During a pause, SGLang's /health fails too, because it runs a forward pass.
+            return web.Response(status=503 if self.is_paused else 200, headers=headers | {FEATURES_HEADER: Feature.SAMPLES})
+        version = f"version:{self.version}" if self.version else CHECKPOINT_VERSION
+        status = WeightStatus(version, checkpoint="" if self.version else f"{self.content:04x}")
+        return web.Response(headers=headers | {WEIGHTS_HEADER: status.encode()})
+
+    async def _control(self, request):
+        match request.path:
+            case "/is_sleeping":
+                return web.json_response({"is_sleeping": False})
+            case "/pause" | "/pause_generation":
+                self.calls.append(f"pause {request.query.get('mode') or (await request.json())['mode']}")
+                self.is_paused = True
+            case "/resume" | "/continue_generation":
+                self.calls.append("resume")
+                self.is_paused = False
+            case "/update_weights_from_disk":
+                body = await request.json()
+                return await self._load(body["model_path"], body["weight_version"])
+            case "/collective_rpc":
+                arguments = (await request.json())["kwargs"]
+                if "weights_path" in arguments:
+                    return await self._load(arguments["weights_path"], "")
+                self.version = arguments["version"]
+            case "/reset_prefix_cache":
+                pass
+            case _:
+                return None
+        return web.json_response({})
+
+    async def _load(self, path, version):
+        self.calls.append("load")
+        await self.gate.wait()
+        if self.load_error:
+            return web.Response(status=500 if self.is_vllm else 400, text=json.dumps({"message": self.load_error}))
+        self.content = int(load_file(Path(path) / "model.safetensors")["weight"][0])
+        self.version = version
+        return web.json_response({})
+
+    async def _call_middleware(self, request):
+        messages = []
+
+        async def receive():
+            return {"body": await request.read()}
+
+        async def send(message):
+            messages.append(message)
+
+        headers = [(name.lower(), value) for name, value in request.raw_headers]
+        await self._middleware({"type": "http", "path": request.path, "headers": headers}, receive, send)
+        return messages
+
+
+async def _respond_empty(_scope, _receive, send):
+    await send({"type": "http.response.start", "status": 200, "headers": []})
+    await send({"type": "http.response.body", "body": b""})

@@ -1,0 +1,284 @@
+"""One call brings a model's instances to a version of its weights, and no request runs on an instance that lacks it."""
+
+import asyncio
+import contextlib
+import shutil
+
+import pytest
+
+from kvferry.cli import weights as weights_command
+from kvferry.config import Engine
+from kvferry.config.tools import WeightsConfig
+from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.router.backends.proxy.weights.plan import Standing, WeightOrder, choose_batch
+from kvferry.types import Role
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.vllm import listening
+from tests.fakes.weights import UpdatableEngine, write_checkpoint
+from tests.support.redis_server import RedisServer
+
+ADMIN = {"authorization": "Bearer operator"}
+only_vllm = pytest.mark.parametrize("fleet", ["vllm"], indirect=True)
+
+
+class Fleet:
+    """Two prefill and two decode instances. Calls go to the router that started last."""
+
+    def __init__(self, engine, stack, directory):
+        self.engine = engine
+        self.stack = stack
+        self.directory = directory
+        self.servers = {}
+        self.redis = None
+        self.router = None
+        self.stop_router = None
+
+    async def start(self):
+        kept = {}
+        for name in ("p", "p2", "d", "d2"):
+            server = self.servers[name] = UpdatableEngine(self.engine, "prefill" if name[0] == "p" else "decode", kept)
+            server.url = await self.stack.enter_async_context(listening(server))
+        await self.start_router()
+
+    async def start_router(self, admin_key="operator"):
+        stack = await self.stack.enter_async_context(contextlib.AsyncExitStack())
+        options = {"engine": Engine(self.engine), "admin_key": admin_key}
+        for role in ("prefill", "decode"):
+            options[role] = tuple(each.url for name, each in self.servers.items() if name[0] == role[0])
+        if self.redis:
+            options["listed_in"] = RedisDirectory(self.redis.url)
+            stack.push_async_callback(options["listed_in"].close)
+        self.router = await stack.enter_async_context(serving([], wait_ready=False, **options))
+        self.stop_router = stack.aclose
+        await eventually(lambda: sum(each.is_ready for each in self.registry.records.values()) == 4, "all are ready", 60)
+        return self.router
+
+    @property
+    def registry(self):
+        return self.router.router.cluster.registry
+
+    def save(self, step):
+        return write_checkpoint(self.directory / f"step-{step}", step)
+
+    async def call(self, method="UpdateWeights", **fields):
+        return await self.router.http.post(f"/admin/api/{method}", json=fields, headers=ADMIN)
+
+    async def update(self, step, **fields):
+        return await self.call(version=f"step-{step}", checkpoint=self.save(step), **fields)
+
+    async def generate(self, count=1, router=None):
+        """Return the weights that have run any of these requests."""
+        for server in self.servers.values():
+            server.served.clear()
+        for index in range(count):
+            response = await (router or self.router).http.post("/v1/completions", json={"model": "m", "prompt": f"a{index}"})
+            assert response.status_code == 200, response.text
+        return {content for server in self.servers.values() for content in server.served}
+
+    async def restart(self, name):
+        server = self.servers[name]
+        server.is_down = True
+        await eventually(lambda: not self.registry.records[server.url].is_ready, "it is down", 60)
+        server.restart()
+        server.is_down = False
+        await eventually(lambda: self.registry.records[server.url].is_ready, "it is up", 60)
+
+    async def list_warnings(self):
+        self.router.router.admin._clear_caches()
+        return [each["message"] for each in (await self.call("GetCluster")).json()["warnings"]]
+
+    def read(self):
+        return [(server.content, server.is_paused) for server in self.servers.values()]
+
+    async def wait_for(self, content):
+        await eventually(lambda: self.read() == [(content, False)] * 4 and not self.registry.outdated, "all are updated", 60)
+
+
+@pytest.fixture(params=["vllm", "sglang"])
+async def fleet(request, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._MIN_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.backends.proxy.weights.updater._CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.backends.proxy.weights.updater._MIN_RETRY_SECONDS", 0.1)
+    monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)
+    async with contextlib.AsyncExitStack() as stack:
+        yield Fleet(request.param, stack, tmp_path)
+
+
+async def test_update_pauses_all_instances_holds_requests_and_reaches_a_restarted_instance(fleet):
+    await fleet.start()
+    slow = fleet.servers["d"]
+    fleet.servers["d2"].gate = slow.gate
+    slow.gate.clear()
+    updating = asyncio.create_task(fleet.update(1))
+    await eventually(lambda: "load" in slow.calls, "the load begins", 60)
+    waiting = asyncio.create_task(fleet.generate())
+    assert (await fleet.router.http.get("/ready")).status_code == 200
+    slow.gate.set()
+    operation = (await updating).json()["operation"]
+    assert (operation["state"], operation["summary"]) == ("succeeded", "4 of 4 instances have step-1")
+    assert await waiting == {1}
+    assert slow.calls == ["pause wait" if fleet.engine == "vllm" else "pause retract", "load", "resume"]
+
+    assert (await fleet.update(1)).status_code == 200
+    assert slow.calls.count("load") == 1
+
+    slow.gate.clear()
+    fleet.servers["d2"].gate = asyncio.Event()
+    await fleet.restart("d")
+    assert await fleet.generate(8) == {1}
+    assert any("'step-1'" in each and slow.url in each for each in await fleet.list_warnings())
+    slow.gate.set()
+    await fleet.wait_for(1)
+
+
+async def test_rolling_update_keeps_serving_and_stops_at_a_failure(fleet):
+    await fleet.start()
+    broken = fleet.servers["p"]
+    broken.load_error = "out of memory"
+    response = await fleet.update(1, rolling=True)
+    assert response.status_code >= 500
+    assert "out of memory" in response.json()["message"]
+    assert [server.content for server in fleet.servers.values()] == [0, 0, 1, 0]
+    assert not fleet.servers["p2"].calls
+    assert await fleet.generate(4) <= {0, 1}
+    broken.load_error = ""
+    await fleet.wait_for(1)
+    await eventually(lambda: fleet.router.router.backend._proxies[fleet.engine].weights.get("m").is_done, "the roll ends", 60)
+
+
+async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
+    await fleet.start()
+    await fleet.update(1)
+    missing = await fleet.call(version="step-2", checkpoint=str(fleet.directory / "typo"))
+    assert "it is not a directory" in missing.json()["message"]
+    reused = await fleet.call(version="step-1", checkpoint=fleet.save(2))
+    assert "already names other weights" in reused.json()["message"]
+    assert all(server.calls.count("load") == 1 for server in fleet.servers.values())
+
+    for server in fleet.servers.values():
+        server.load_error = "shape mismatch"
+    assert "shape mismatch" in (await fleet.update(2)).json()["message"]
+    assert (await fleet.call("GetCluster")).json()["wantedWeights"] == {"m": "step-1"}
+    assert await fleet.generate(2) == {1}
+
+
+@only_vllm
+async def test_overwritten_checkpoint_is_not_replayed_under_the_old_version(fleet):
+    await fleet.start()
+    await fleet.update(1)
+    write_checkpoint(fleet.directory / "step-1", 2)
+    await fleet.restart("d")
+    url = fleet.servers["d"].url
+    await eventually(lambda: "no longer has the weights" in fleet.registry.outdated.get(url, ""), "the repair fails", 60)
+    assert (fleet.servers["d"].content, await fleet.generate(4)) == (0, {1})
+
+
+async def test_trainer_that_updates_the_instances_itself_names_the_wanted_version(fleet):
+    await fleet.start()
+    known = [fleet.servers["p"], fleet.servers["d"]]
+    for server in known:
+        server.content = 1
+        server.version = "step-1"
+    operation = (await fleet.call(like_instance=known[0].url)).json()["operation"]
+    assert (operation["summary"], len(operation["notes"])) == ("2 of 4 instances have step-1", 2)
+    assert await fleet.generate(8) == {1}
+
+    for server in known:
+        server.is_paused = True
+    await eventually(lambda: all(fleet.registry.is_engine_paused(each.url) for each in known), "both are paused", 60)
+    waiting = asyncio.create_task(fleet.generate())
+    await fleet.call(version="step-2")
+    for server in known:
+        server.content = 2
+        server.version = "step-2"
+        server.is_paused = False
+    assert await waiting == {2}
+    assert not any(server.calls for server in fleet.servers.values())
+
+    await fleet.call(clear=True)
+    assert not fleet.registry.outdated
+
+
+async def test_restarted_router_without_a_directory_finishes_the_update(fleet):
+    await fleet.start()
+    slow = fleet.servers["d"]
+    slow.gate.clear()
+    await fleet.update(1, background=True)
+    await eventually(lambda: "load" in slow.calls, "the load begins", 60)
+    await fleet.stop_router()
+    assert slow.is_paused
+    slow.gate.set()
+    await fleet.start_router()
+    await fleet.wait_for(1)
+
+
+@only_vllm
+async def test_router_ignores_a_copy_that_it_cannot_authenticate(fleet):
+    await fleet.start()
+    await fleet.update(1)
+    await fleet.stop_router()
+    await fleet.start_router(admin_key="another")
+    assert fleet.router.router.backend.vllm.weights.get("m") is None
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
+@only_vllm
+async def test_other_routers_follow_an_update(fleet):
+    fleet.redis = RedisServer(fleet.directory)
+    fleet.stack.callback(fleet.redis.kill)
+    await eventually(fleet.redis.socket.exists, "Redis listens")
+    await fleet.start()
+    first = fleet.router
+    await fleet.start_router()
+    await eventually(first.router.cluster.peers.has_any, "the routers know each other", 60)
+    fleet.servers["d2"].load_error = "out of memory"
+    assert (await fleet.update(1)).status_code >= 500
+    assert await fleet.generate(8, first) == {1}
+    fleet.servers["d2"].load_error = ""
+    await fleet.wait_for(1)
+
+
+@only_vllm
+async def test_command_shows_progress_and_the_weights_of_each_instance(fleet, capsys):
+    await fleet.start()
+    options = {"router": str(fleet.router.http.base_url), "admin_key": "operator"}
+    assert await asyncio.to_thread(weights_command.run, WeightsConfig(version="step-1", checkpoint=fleet.save(1), **options)) == 0
+    assert capsys.readouterr().out.splitlines()[-1] == "4 of 4 instances have step-1"
+    assert await asyncio.to_thread(weights_command.run, WeightsConfig(**options)) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0] == "m: step-1 is wanted"
+    assert sorted(lines[1:]) == sorted(f"  {each.url}: step-1, ready" for each in fleet.servers.values())
+
+
+@only_vllm
+async def test_bad_calls_are_refused_before_any_instance_is_called(fleet):
+    await fleet.start()
+    bad = (
+        {},
+        {"version": "a", "clear": True},
+        {"version": "a\n"},
+        {"version": "a" * 181},
+        {"checkpoint": "/a", "clear": True},
+        {"version": "a", "checkpoint": "/a", "handle": "b"},
+        {"version": "a", "rolling": True},
+        {"version": "a", "checkpoint": "/a", "in_flight": "later"},
+    )
+    assert [(await fleet.call(**fields)).status_code for fields in bad] == [400] * len(bad)
+    assert (await fleet.call(version="a", model="other")).status_code == 404
+    assert (await fleet.router.http.post("/admin/api/UpdateWeights", json={"version": "a"})).status_code in (401, 403)
+    assert not any(server.calls for server in fleet.servers.values())
+
+
+def test_roll_keeps_both_roles_on_both_versions_for_as_long_as_possible():
+    order = WeightOrder("m", "new", 1, checkpoint="/a", is_rolling=True, tolerated=("old",))
+    roles = {"p1": Role.PREFILL, "p2": Role.PREFILL, "d1": Role.DECODE, "d2": Role.DECODE, "d3": Role.DECODE, "d4": Role.DECODE}
+    updated = []
+    while batch := choose_batch(
+        order, [Standing(name, role, "new" if name in updated else "old", False, False) for name, role in roles.items()]
+    ):
+        updated += batch
+    assert updated == ["d1", "p1", "d2", "d3", "p2", "d4"]
