@@ -195,7 +195,6 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.pools.members": "kvferry.kvstore.daemon.cache.members",
     "kvferry.kvstore.daemon.pools.store": "kvferry.kvstore.daemon.blocks.store",
     "kvferry.kvstore.daemon.rpc.catalog": "kvferry.kvstore.daemon.blocks.catalog",
-    "kvferry.kvstore.daemon.tiers.opening": "kvferry.kvstore.daemon.cache.opening",
     "kvferry.kvstore.daemon.tiers.slots": "kvferry.kvstore.daemon.blocks.slots",
     # kvferry.router
     "kvferry.router.admission.permit": "kvferry.router.request.permit",
@@ -573,6 +572,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "kvferry.kvstore.daemon.lender": {"Lender": "kvferry.kvstore.daemon.replication.read_server:ReadServer"},
     "kvferry.kvstore.daemon.migration": {"Takeovers": "kvferry.kvstore.daemon.replication.migration:MigrationReceiver"},
+    "kvferry.kvstore.daemon.links.prober": {
+        "ByteCounts": "kvferry.kvstore.daemon.links.port_activity:ByteCounts",
+        "read_byte_counts": "kvferry.kvstore.daemon.links.port_activity:read_byte_counts",
+    },
     "kvferry.kvstore.daemon.neighbours": {"Neighbours": "kvferry.kvstore.daemon.replication.peer_reader:PeerReader"},
     "kvferry.kvstore.daemon.node": {
         "Attendance": "kvferry.kvstore.daemon.pools.base:WorkerSession",
@@ -878,7 +881,11 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
 # The same for the sidecar's code that took a whole pool as ``node``.
 _POOL_POSITIONS: dict[str, dict[str, int]] = {
     "kvferry.kvstore.daemon.cache.joint_writes": {"JointWrites": 0},
+    "kvferry.kvstore.daemon.links.prober": {"Prober": 1},
     "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": 0},
+    "kvferry.kvstore.daemon.tiers.keeper": {"Keeper": 0},
+    "kvferry.kvstore.daemon.tiers.objects": {"ObjectTier": 0},
+    "kvferry.kvstore.daemon.tiers.opening": {"open_tiers": 3},
     "kvferry.kvstore.daemon.tiers.prefetcher": {"Prefetcher": 0},
     "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": 0},
     "kvferry.kvstore.daemon.tiers.shards.source": {"ShardSource": 0},

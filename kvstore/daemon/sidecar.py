@@ -34,7 +34,6 @@ from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.kvstore.auto_sizes import size_disk, size_store
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
-from kvferry.kvstore.daemon.cache.opening import list_disk_dirs, open_bucket_floors, open_tiers
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.erasing.history import erase_history
 from kvferry.kvstore.daemon.erasing.memory import FreeMemory
@@ -59,6 +58,7 @@ from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.drives import find_hung
+from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_bucket_floors, open_tiers
 from kvferry.kvstore.daemon.tiers.unopened_disks import UnopenedDisks
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
@@ -170,7 +170,7 @@ class Sidecar:
             node = cast("CachePool", primary.node)
             migration = cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
-            prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
+            prober = self._create_prober(node)
             self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(PRIMARY, primary)]
             daemon: rpc.Handlers = [*routed, (api.LIST_POOLS, self._list_pools)]
@@ -199,6 +199,10 @@ class Sidecar:
                     task.cancel()
                 self._tasks.clear()
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
+
+    def _create_prober(self, primary: BasePool) -> Prober:
+        create = partial(Prober, self._config, self._data_port, self._fabric, self._links.list_ports)
+        return create(address=primary.address, endpoint=primary.endpoint, refusals=primary.refusals, stalls=self._stalls)
 
     async def _flush(self) -> None:
         """Save the cached blocks that the tiers lack, and the order of puts and deletes."""
@@ -421,11 +425,13 @@ class Sidecar:
             if has_tiers:
                 hung = await find_hung(disk_dirs)
                 config = await _choose_disk_bytes(config, disk_dirs, hung)
-                if not is_primary:
-                    await self._ordering.wait_until_loaded()
+                if not is_primary:  # The disks may still hold deleted data, so they must not open before its records are loaded.
+                    await self._ordering.storage.wait_until_loaded()
                 arena = memory.arena.array
                 opening = partial(open_tiers, config, arena, stack, disk_dirs=disk_dirs, hung=hung, floors=self._bucket)
-                kind = partial(kind, open_tiers=opening)
+                kind = partial(
+                    kind, open_tiers=lambda pool: opening(state=pool.state, gate=pool.gate, clock=pool.clock, costs=pool.costs)
+                )
             node: BasePool = kind(
                 NodeAddress(NodeId(config.node), self._incarnation),
                 DataEndpoint(host=self._host, unix=str(sockets.data), tcp=self._data_port.advertised),
@@ -445,14 +451,14 @@ class Sidecar:
             if isinstance(node, CachePool):
                 node.holds.max_retention_seconds = config.max_retention
                 if purpose.caches_kv:
-                    self._ordering.add_pool(node)
+                    self._ordering.add_pool(node.state, node.gate)
             directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())
             services = PoolServices(node, directory, self._channels, SystemRandom())
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if purpose.caches_kv:
-                pool.loops.append(FreeMemory(cast("CachePool", node)).run)
+                pool.loops.append(FreeMemory(node.state, self._order, node.clock, node.leftovers).run)
             if memory.growth is not None:
                 memory.growth.is_attached = lambda: node.session_or_none is not None
                 memory.growth.on_change = self._announce
@@ -463,7 +469,7 @@ class Sidecar:
                 pool.loops.extend((device.run, partial(offers.run, self._connector.open_channel)))
             pool.loops.append(partial(erase_history, self._order, node.lookups))
             self._pools[pool_id] = pool
-            self._exporter.add_pool(node)
+            self._exporter.add_pool(node, node.prefetches if isinstance(node, CachePool) else None)
             self._links.memories.append(memory)
             self._stack.push_async_exit(stack.pop_all())
         return pool

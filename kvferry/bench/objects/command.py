@@ -55,15 +55,14 @@ class _Row:
 
 
 class _Host:
-    """A pool with an object tier. It provides the part of ``CachePool`` that the tier uses."""
+    """A pool with an object tier. It provides the part of ``PoolState`` that the tier uses."""
 
     def __init__(self, layout: Layout, fingerprint: Fingerprint, bucket: Bucket, seed: int) -> None:
         clock = SystemClock()
         self.store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, lambda _: None)
         self.store_or_none = self.store
-        self.costs = CostModel()
         self.arena = np.random.default_rng(seed).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
-        self.tier = ObjectTier(self, self.arena, bucket, clock)
+        self.tier = ObjectTier(self.arena, bucket, clock, state=self, costs=CostModel())
 
     def serves(self, store: Store) -> bool:
         return store is self.store

@@ -27,7 +27,7 @@ _HINT = (
 
 def examine(url: str) -> list[Row]:
     # The imports in this module's functions need the optional obstore package, whose absence this reports.
-    from kvferry.kvstore.daemon.cache.opening import open_bucket
+    from kvferry.kvstore.daemon.tiers.opening import open_bucket
 
     try:
         return asyncio.run(_examine(open_bucket(url, SystemClock())))

@@ -19,8 +19,9 @@ from kvferry.common import logs
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore import device_export as protocol
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
-from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.memory import DeviceMemory, PoolMemory
+from kvferry.kvstore.daemon.pools.state import PoolState, WorkerSession
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.layout import Layout
 from kvferry.transfer.plan import require_compatible
@@ -57,14 +58,14 @@ async def serve_loan(
     try:
         # The descriptors are closed after registering, because an RDMA registration holds its own reference to a dma-buf.
         with ExitStack() as descriptors:
-            session, description, buffers = await _read_request(node, memory, client, descriptors)
+            session, description, buffers = await _read_request(node.state, memory, client, descriptors)
             if turns is not None:
                 await turn.enter_async_context(turns.setdefault(description.view, asyncio.Lock()))
-                _require_session(node, session.number)
+                _require_session(node.state, session.number)
             identity = Identity(node.address, Layout.from_json(description.layout), session.worker.fingerprint)
             opening = memory.open_device(node, identity, buffers, description.pieces)
             device = await _finish(in_own_thread(lambda: registered.enter_context(opening)))
-        _require_session(node, session.number)
+        _require_session(node.state, session.number)
         log.info("registered device memory for GPUDirect: %s", logs.shown(bytes=identity.layout.pool_bytes, dmabufs=len(buffers)))
         can_receive = any(each.is_writable for each in buffers)
         await _use(session, device, description.view, data_port, client, can_receive=can_receive)
@@ -108,12 +109,12 @@ async def _use(
 
 
 async def _read_request(
-    node: BasePool, memory: PoolMemory, client: socket.socket, descriptors: ExitStack
+    state: PoolState, memory: PoolMemory, client: socket.socket, descriptors: ExitStack
 ) -> tuple[WorkerSession, protocol.Description, list[DmaBuf]]:
     message, fds = await _receive(client, descriptors)
     if len(message) == protocol.REQUEST.size and len(fds) == 1:
         number, offset, num_blocks = protocol.REQUEST.unpack(message)
-        session = _require_session(node, number)
+        session = _require_session(state, number)
         layout = replace(session.worker.layout, blocks=num_blocks)
         description = protocol.Description(
             number, layout.to_json(), [(offset, layout.pool_bytes)], [(0, layout.pool_bytes, 0, 0)]
@@ -121,7 +122,7 @@ async def _read_request(
         description.check()
     else:
         description = protocol.read_description(message)
-        session = _require_session(node, description.session)
+        session = _require_session(state, description.session)
         layout = description.check()
         # Check that the worker's GPU cache holds the same layers and heads as the sidecar's host pool. If ``view`` is set, the
         # worker exports only some KV cache groups of a hybrid model. The pool stores such KV as opaque bytes, so there is nothing
@@ -150,10 +151,10 @@ async def _receive(client: socket.socket, descriptors: ExitStack) -> tuple[bytes
     return message, fds
 
 
-def _require_session(node: BasePool, number: int) -> WorkerSession:
-    if node.worker_or_none is None or node.session.number != number:
+def _require_session(state: PoolState, number: int) -> WorkerSession:
+    if state.worker_or_none is None or state.session.number != number:
         raise ProtocolError("the dma-buf does not belong to the attached worker")
-    return node.session
+    return state.session
 
 
 def _require_same_shard(pool: Layout, cache: Layout) -> None:

@@ -14,8 +14,8 @@ from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.order.gate import MAX_DISCARDED, find_certain_time, hash_tenant
+from kvferry.kvstore.daemon.order.gate import MAX_DISCARDED, Gate, find_certain_time, hash_tenant
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
@@ -38,13 +38,15 @@ _SLICE = 256  # Checking this many keys blocks the event loop for a few millisec
 class Sweeper:
     """Removes data from a pool's memory and disk once it has been replaced, deleted or erased anywhere in the cluster.
 
-    ``node`` is that pool. Use this class only on the event loop.
+    Use this class only on the event loop.
     """
 
-    def __init__(self, node: CachePool) -> None:
-        self._node = node
-        self._order = node.order
-        self._logs = (*node.order.logs, node.order.late, node.order.recovered)
+    def __init__(self, state: PoolState, gate: Gate, disk: DiskTier | None) -> None:
+        self._state = state
+        self._gate = gate
+        self._disk = disk
+        self._order = gate.order
+        self._logs = (*gate.order.logs, gate.order.late, gate.order.recovered)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
         # The scopes, such as a tenant or a model, for which a second erase arrived while the first was still removing blocks.
@@ -66,9 +68,9 @@ class Sweeper:
             group.create_task(self._sweep_disk())
 
     def report(self, floor: Floor) -> TierErasure:
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         scope = floor.scope
-        if store is None or self._node.is_engine_managed:
+        if store is None or self._state.is_engine_managed:
             return TierErasure("memory", is_done=True)
         num_unattributed = 0
         if scope.tenant and scope.weights in ("", store.weights):
@@ -79,13 +81,13 @@ class Sweeper:
 
     def _void_writes(self) -> None:
         """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
-        if (store := self._node.store_or_none) is not None and not self._node.is_engine_managed:
-            store.void_holds(self._node.gate.is_erased_since)
+        if (store := self._state.store_or_none) is not None and not self._state.is_engine_managed:
+            store.void_holds(self._gate.is_erased_since)
             store.ask(self._void_duplicates)
 
     def _void_duplicates(self, pool: BlockPool, _: float) -> None:
         for owner in pool.owners():
-            if self._node.gate.is_erased_since(pool.namespace_of(owner), pool.held_since(owner)):
+            if self._gate.is_erased_since(pool.namespace_of(owner), pool.held_since(owner)):
                 pool.void(owner)
 
     @essential("the removal of deleted blocks from memory")
@@ -116,7 +118,7 @@ class Sweeper:
             if self._swept.get(floor.scope) != floor:
                 if floor.scope not in self._overtaken:
                     self._num_erased[floor.scope] = 0
-                if (store := self._node.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
+                if (store := self._state.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
                     await self._apply_floor(store, floor)
                 self._swept[floor.scope] = floor
                 self._overtaken.discard(floor.scope)
@@ -150,7 +152,7 @@ class Sweeper:
 
         self._takes_nearly_all = not floor.scope.marker and store.ask(count_others) < count_max_events(store.layout.blocks)
         start = 0
-        while store is self._node.store_or_none and (num_left := store.ask(count_left)) > 0:
+        while store is self._state.store_or_none and (num_left := store.ask(count_left)) > 0:
             self._num_unscanned = num_left
             await self._sweep_range(store, floor, tenant, start)
             start += SCAN_BLOCKS
@@ -177,8 +179,7 @@ class Sweeper:
 
     def _skip_named_on_disk(self, keys: list[BlockKey]) -> list[BlockKey]:
         """Return ``keys`` without the blocks whose tenant is recorded on the disk."""
-        disk = self._node.disk
-        if disk is None or (index := disk.index()) is None:
+        if self._disk is None or (index := self._disk.index()) is None:
             return keys
         slots = index.slots.find_all(split_words(keys))
         return list(compress(keys, (slots == NONE) | (index.slots.rows[slots, TENANT] == NO_TENANT)))
@@ -188,7 +189,7 @@ class Sweeper:
         dead = []
         for key in keys:
             self._held.pop(key, None)
-            if self._node.gate.is_dead(key):
+            if self._gate.is_dead(key):
                 dead.append(key)
         return dead
 
@@ -198,10 +199,10 @@ class Sweeper:
         ``list_dead`` is called before each piece, because a key may have been stored again in between. The count includes the
         blocks that cannot be freed yet because they are in use.
         """
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         is_complete = False
-        while not is_complete and store is not None and store is self._node.store_or_none and (dead := list_dead()):
-            num_discarded = self._node.gate.discard(dead)
+        while not is_complete and store is not None and store is self._state.store_or_none and (dead := list_dead()):
+            num_discarded = self._gate.discard(dead)
             is_complete = num_discarded < MAX_DISCARDED
             if is_complete:
                 held = [key for key, block in zip(dead, store.find(dead), strict=True) if block is not None]
@@ -218,8 +219,8 @@ class Sweeper:
 
         That is costly only if much stays, so an erase that takes nearly all blocks waits for the disk tier alone.
         """
-        if self._node.disk is not None:
-            await self._node.disk.catch_up()
+        if self._disk is not None:
+            await self._disk.catch_up()
         fraction = 0.0 if self._takes_nearly_all else num_discarded / count_max_events(store.layout.blocks)
         await asyncio.sleep(fraction * _JOURNAL_SECONDS)
 
@@ -229,7 +230,7 @@ class Sweeper:
 
         Bulk deletions, such as of a tenant's data, are handled by the disk tier itself.
         """
-        if (disk := self._node.disk) is None:
+        if (disk := self._disk) is None:
             return
         changed = self._order.watch()
         followed = None
@@ -251,9 +252,9 @@ class Sweeper:
                 for start in range(max(positions[changes], changes.start), end, _SLICE):
                     left |= await self._remove_from_disk(disk, index, self._read_changes(changes, start, end))
                 positions[changes] = end
-            store = self._node.store_or_none
+            store = self._state.store_or_none
             if store is not None and disk.index() is index and disk.is_whole and disk.stored() is not store:
-                gaps = self._node.gate.update_disk_gaps(store)
+                gaps = self._gate.update_disk_gaps(store)
                 gaps.applied = max(gaps.applied, min(left.values()) - 1) if left else started
 
     async def _remove_from_disk(self, disk: DiskTier, index: DiskIndex, stamps: dict[BlockKey, int]) -> dict[BlockKey, int]:
@@ -270,7 +271,7 @@ class Sweeper:
         def has_unsynced_removal(head: BlockKey) -> bool:
             return is_open and head not in index and disk.may_have(head)
 
-        is_open = disk.is_whole and self._node.store_or_none is not None
+        is_open = disk.is_whole and self._state.store_or_none is not None
         dead = [head for head in stamps if has_old_record(head) or has_unsynced_removal(head)]
         if not dead or disk.index() is not index:
             await asyncio.sleep(0)
@@ -288,7 +289,7 @@ class Sweeper:
         pool are left out.
         """
         rows, origins = changes.read(start, min(start + _SLICE, end))
-        rows = rows[origins != self._node.gate.origin]
+        rows = rows[origins != self._gate.origin]
         return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))
 
 

@@ -11,15 +11,18 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
+from kvferry.clock import Clock
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.leftovers import Leftovers
 from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.types import BlockId
 
@@ -37,11 +40,16 @@ _PATIENCE_SECONDS = 30.0
 class FreeMemory:
     """Zeroes a pool's free blocks after an erase. It runs on the event loop, so nothing can allocate a block meanwhile.
 
-    It starts once the memory and disk tiers report that they have evicted the erased blocks.
+    It starts once the memory and disk tiers report that they have evicted the erased blocks. ``leftovers`` says what
+    the pool's earlier models and layouts may have written.
     """
 
-    def __init__(self, node: CachePool) -> None:
-        self._node = node
+    def __init__(self, state: PoolState, order: Order, clock: Clock, leftovers: Leftovers) -> None:
+        self._state = state
+        self._order = order
+        self._clock = clock
+        self._leftovers = leftovers
+        self._is_awaited = False  # Whether the current pass is for an operator's erase, and not only for a remove_all.
         # The number of blocks that the current wait is for, and since when it has been that number.
         self._waiting: tuple[int, float] | None = None
         self._num_left = 0
@@ -49,63 +57,63 @@ class FreeMemory:
         # whether another erase has arrived during the pass.
         self._erases: set[Floor] = set()
         self._checked_version = 0
-        self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle, self._add_progress).run
+        self.run = Eraser("free memory", order, self._sweep, self._describe_obstacle, self._add_progress).run
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
-        node = self._node
+        state = self._state
         self._erases = self._list_erases()
-        is_awaited = not all(floor.scope.marker for floor in cutoffs)
-        while (store := node.store_or_none) is not None and not node.is_engine_managed:
-            if not is_awaited:
+        self._is_awaited = not all(floor.scope.marker for floor in cutoffs)
+        while (store := state.store_or_none) is not None and not state.is_engine_managed:
+            if not self._is_awaited:
                 if not store.fingerprint.model.startswith(VALUES_MODEL):
                     return
                 await asyncio.sleep(_UNHURRIED_START_SECONDS)
-            await wait_for_tier(node.order, "memory", cutoffs, self._note_wait)
+            await wait_for_tier(self._order, "memory", cutoffs, self._note_wait)
             self._waiting = None
             # Before zeroing, wait for the disk tier to apply the erase too, because that can free more blocks in memory. Some
             # restored blocks have their tenant recorded only on disk, so it is the disk tier that recognizes them as erased and
             # evicts them from memory.
-            await wait_for_tier(node.order, "disk", cutoffs)
-            await self._zero_pool(store, is_awaited=is_awaited)
-            if store is node.store_or_none:
+            await wait_for_tier(self._order, "disk", cutoffs)
+            await self._zero_pool(store)
+            if store is state.store_or_none:
                 return
         # An erase must zero the freed KV in memory, which is not possible while the pool switches to another model or layout. The
         # switch need not clear those bytes, so raise to make the caller retry.
-        if store is None and node.last_worker is not None and not node.is_engine_managed:
+        if store is None and state.last_worker is not None and not state.is_engine_managed:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
-    async def _zero_pool(self, store: Store, *, is_awaited: bool) -> None:
-        await self._zero_leftovers(store, is_awaited=is_awaited)
-        unsealed = await self._zero_free(store, self._scan_unzeroed(store), is_awaited=is_awaited)
-        version = self._node.order.floors.version
+    async def _zero_pool(self, store: Store) -> None:
+        await self._zero_leftovers(store)
+        unsealed = await self._zero_free(store, self._scan_unzeroed(store))
+        version = self._order.floors.version
         # Blocks that a writer has allocated but not cached yet may still contain erased bytes, so poll until each is cached or
         # can be zeroed. Stop if a new erase arrives, because that starts another pass.
-        while unsealed and not (self._has_later_erase() if is_awaited else version != self._node.order.floors.version):
+        while unsealed and not (self._has_later_erase() if self._is_awaited else version != self._order.floors.version):
             self._num_left = len(unsealed)
             self._note_wait(len(unsealed))
             await asyncio.sleep(_POLL_SECONDS)
             step = count_batch_slots(store.layout.block_bytes)
             batches = [unsealed[first : first + step] for first in range(0, len(unsealed), step)]
-            unsealed = await self._zero_free(store, batches, is_awaited=is_awaited)
+            unsealed = await self._zero_free(store, batches)
         self._waiting = None
         self._num_left = 0
 
-    async def _zero_leftovers(self, store: Store, *, is_awaited: bool) -> None:
+    async def _zero_leftovers(self, store: Store) -> None:
         """Zero what earlier generations may have written. An allocated block is left to the pool's own record."""
-        leftovers = self._node.leftovers
+        leftovers = self._leftovers
         num_usable = store.ask(lambda pool, _: pool.num_usable)
-        await self._zero_free(store, self._scan_first(store, min(leftovers.num_blocks, num_usable)), is_awaited=is_awaited)
+        await self._zero_free(store, self._scan_first(store, min(leftovers.num_blocks, num_usable)))
         # The bytes behind the last block have memory only once all blocks do.
         has_tail = leftovers.has_tail and num_usable == store.layout.blocks
         start = store.layout.pool_bytes
-        while self._may_continue(store, is_awaited=is_awaited):
-            piece = self._node.last_generation.regions.memory(_ARENA_REGION)[start : start + BATCH_BYTES]
+        while self._may_continue(store):
+            piece = self._state.last_generation.regions.memory(_ARENA_REGION)[start : start + BATCH_BYTES]
             if not has_tail or not len(piece):
                 leftovers.clear()
                 return
             piece[:] = 0
             start += len(piece)
-            await _pause(len(piece), is_awaited=is_awaited)
+            await self._pause(len(piece))
 
     def _scan_first(self, store: Store, num_blocks: int) -> Iterator[Sequence[BlockId]]:
         step = count_batch_slots(store.layout.block_bytes)
@@ -126,7 +134,7 @@ class FreeMemory:
             yield blocks
             start = blocks[-1] + 1
 
-    async def _zero_free(self, store: Store, batches: Iterable[Sequence[BlockId]], *, is_awaited: bool) -> list[BlockId]:
+    async def _zero_free(self, store: Store, batches: Iterable[Sequence[BlockId]]) -> list[BlockId]:
         """Zero the free blocks of each batch, and return those that are allocated but not cached yet.
 
         The returned blocks may still contain erased data, because their writer may not have overwritten them.
@@ -139,24 +147,29 @@ class FreeMemory:
 
         unsealed: list[BlockId] = []
         for blocks in batches:
-            if not self._may_continue(store, is_awaited=is_awaited):
+            if not self._may_continue(store):
                 return []
             free, held = store.ask(partial(_split_uncached, blocks))
             unsealed += held
             if free:
-                zeros.empty(self._node.last_generation.regions.memory(_ARENA_REGION), free)
+                zeros.empty(self._state.last_generation.regions.memory(_ARENA_REGION), free)
                 store.ask(partial(mark_zeroed, free))
-            await _pause(len(free) * block_bytes, is_awaited=is_awaited)
+            await self._pause(len(free) * block_bytes)
         return unsealed
 
-    def _may_continue(self, store: Store, *, is_awaited: bool) -> bool:
-        return store is self._node.store_or_none and (is_awaited or not self._has_later_erase())
+    async def _pause(self, nbytes: int) -> None:
+        """Leave the event loop to other work after zeroing ``nbytes``."""
+        seconds_per_batch = _PAUSE_SECONDS if self._is_awaited else _UNHURRIED_PAUSE_SECONDS
+        await asyncio.sleep(seconds_per_batch * nbytes / BATCH_BYTES)
+
+    def _may_continue(self, store: Store) -> bool:
+        return store is self._state.store_or_none and (self._is_awaited or not self._has_later_erase())
 
     def _list_erases(self) -> set[Floor]:
-        return {floor for floor in self._node.order.floors if not floor.scope.marker}
+        return {floor for floor in self._order.floors if not floor.scope.marker}
 
     def _has_later_erase(self) -> bool:
-        version = self._node.order.floors.version
+        version = self._order.floors.version
         if version != self._checked_version and self._list_erases() != self._erases:
             return True
         self._checked_version = version
@@ -164,21 +177,15 @@ class FreeMemory:
 
     def _note_wait(self, num_blocks: int) -> None:
         if self._waiting is None or self._waiting[0] != num_blocks:
-            self._waiting = num_blocks, self._node.clock.now()
+            self._waiting = num_blocks, self._clock.now()
 
     def _describe_obstacle(self) -> str:
-        if self._waiting is None or self._node.clock.now() - self._waiting[1] < _PATIENCE_SECONDS:
+        if self._waiting is None or self._clock.now() - self._waiting[1] < _PATIENCE_SECONDS:
             return ""
         return "requests still hold blocks, which are zeroed once released (see `kvferry blocks --held`)"
 
     def _add_progress(self, _: Floor, report: TierErasure) -> TierErasure:
         return report if report.is_done else replace(report, num_left=self._num_left)
-
-
-async def _pause(nbytes: int, *, is_awaited: bool) -> None:
-    """Leave the event loop to other work after zeroing ``nbytes``."""
-    seconds_per_batch = _PAUSE_SECONDS if is_awaited else _UNHURRIED_PAUSE_SECONDS
-    await asyncio.sleep(seconds_per_batch * nbytes / BATCH_BYTES)
 
 
 def _split_uncached(blocks: Sequence[BlockId], pool: BlockPool, _: float) -> tuple[Sequence[BlockId], list[BlockId]]:

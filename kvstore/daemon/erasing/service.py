@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 
 import numpy as np
@@ -19,13 +20,14 @@ from kvferry.control import Empty
 from kvferry.errors import NotFoundError, OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange
+from kvferry.kvstore.daemon.order.gate import Gate, GatedDisk
 from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
@@ -71,32 +73,25 @@ class OrderService:
     ) -> None:
         self._order = order
         self._name = address.node
-        self._storage = order.storage = Storage(order, socket_dir, disk_dir)
-        self.exchange = order.exchange = Exchange(order, self._storage, directory, channels, address)
-        self._pools: list[CachePool] = []
+        self.storage = order.storage = Storage(order, socket_dir, disk_dir)
+        self.exchange = order.exchange = Exchange(order, self.storage, directory, channels, address)
+        self._pools: list[tuple[PoolState, Gate]] = []
         self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
 
-    def add_pool(self, node: CachePool) -> None:
-        self._pools.append(node)
-        if node.disk is not None:
-            self._storage.adopt(node.disk.directories)
+    def add_pool(self, state: PoolState, gate: Gate) -> None:
+        self._pools.append((state, gate))
+        if gate.disk is not None:
+            self.storage.adopt(gate.disk.directories)
 
     async def run(self) -> None:
         """Keep writing the log of puts, deletes and erases to disk and syncing it with peer sidecars, until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._storage.run())
+                group.create_task(self.storage.run())
                 group.create_task(self.exchange.run())
         finally:
             for task in self._removals.values():
                 task.cancel()
-
-    async def wait_until_loaded(self) -> None:
-        """Wait until the sidecar has loaded its saved records of which data was deleted.
-
-        KV pools must not open their disk tiers before then, because the disks may still hold that data.
-        """
-        await self._storage.wait_until_loaded()
 
     async def flush(self) -> None:
         """Before shutdown, save the log of which stored data was written, deleted or erased, and send peers what they lack."""
@@ -117,7 +112,7 @@ class OrderService:
                 order.add_floor(Floor(scope, request.stamp), max(request.stamp, order.clock.stamp()))
             tenant = None if scope.tenant is None else f"{scope.tenant:016x}"
             audit.info("%s", logs.shown(did="erase", tenant_id=tenant, weights=scope.weights or None, by=call.peer))
-            await self._storage.save()
+            await self.storage.save()
         if (floor := order.floors.get(scope)) is None:
             raise NotFoundError("the sidecar has no record of this erase", why="it has restarted", hint="Repeat the erase.")
         peers = self.exchange.peers.values()
@@ -151,16 +146,16 @@ class OrderService:
 
     async def _save_last(self) -> None:
         order = self._order
-        self._storage.hurry()
+        self.storage.hurry()
         swept_version = -1
         version = order.floors.version
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS / 2):
-                while any(map(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
+                while any(starmap(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
                     await asyncio.sleep(_POLL_SECONDS)
                 if await wait_for_tier(order, "disk", order.floors):
                     swept_version = version
-        await self._storage.save_last(swept_version)
+        await self.storage.save_last(swept_version)
 
     async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
         """Record a request to erase the stored data in ``scope``, such as a tenant's, and send it to all peer sidecars.
@@ -179,13 +174,13 @@ class OrderService:
 
     async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
-        pools = list(filter(_holds_values, self._pools))
-        found = await asyncio.gather(*(_list_values(pool, request.marker) for pool in pools))
+        pools = [(state, gate) for state, gate in self._pools if _holds_values(state)]
+        found = await asyncio.gather(*(_list_values(state, gate.disk, request.marker) for state, gate in pools))
         listing_error = await self._issue(Scope(marker=request.marker), request.kept)
         problems = []
-        if why := await self._storage.save():
+        if why := await self.storage.save():
             problems.append(f"the removal may not outlast a power failure ({why})")
-        failures = await asyncio.gather(*map(_remove_dead, pools, found))
+        failures = await asyncio.gather(*(_remove_dead(*pool, heads) for pool, heads in zip(pools, found, strict=True)))
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
         num_removed = await in_own_thread(partial(_count_distinct, found, request.kept))
@@ -229,58 +224,58 @@ def _may_have_values(peer: Peer) -> bool:
     )
 
 
-def _is_disk_behind(node: CachePool) -> bool:
+def _is_disk_behind(state: PoolState, gate: Gate) -> bool:
     """Return whether a healthy disk tier has yet to drop the values that recent puts and deletes have made stale.
 
     The sidecar logs puts and deletes in ring buffers, which the disk tier processes in the background. If an entry is overwritten
     before that, the sidecar can no longer tell which values on disk are stale.
     """
-    store = node.store_or_none
-    if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
+    store = state.store_or_none
+    if store is None or store.layout.order != CROSS_LAYER or gate.disk is None or not gate.disk.is_whole:
         return False
-    return node.gate.update_disk_gaps(store).applied < node.order.last_recorded
+    return gate.update_disk_gaps(store).applied < gate.order.last_recorded
 
 
-def _holds_values(node: CachePool) -> bool:
-    store = node.store_or_none
+def _holds_values(state: PoolState) -> bool:
+    store = state.store_or_none
     return store is not None and store.fingerprint.model.startswith(VALUES_MODEL)
 
 
-async def _list_values(node: CachePool, marker: bytes) -> bytearray:
+async def _list_values(state: PoolState, disk: GatedDisk | None, marker: bytes) -> bytearray:
     """Return the concatenated keys of the key-value entries that one tenant has stored in a pool.
 
     This searches the pool's memory, and its disk tier if that is in service. ``marker`` is the tenant's tag, which each of those
     keys contains.
     """
-    if node.disk is not None:
+    if disk is not None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_OPEN_SECONDS):
-                await node.disk.find_format_dirs()
+                await disk.find_format_dirs()
     heads = bytearray()
-    if (store := node.store_or_none) is not None:
-        catalog = Catalog(store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
+    if (store := state.store_or_none) is not None:
+        catalog = Catalog(store.ask(lambda pool, _: pool), disk.index() if disk else None)
         async for batch in catalog.scan_heads(marker):
             heads += b"".join(batch)
     return heads
 
 
-async def _remove_dead(node: CachePool, heads: bytearray) -> str:
+async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray) -> str:
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
     the removal from disk failed.
     """
     async for keys in _split(heads):
-        if dead := list(filter(node.is_dead, keys)):
-            node.discard(dead)
-    disk = node.disk
-    store = node.store_or_none
+        if dead := list(filter(gate.is_dead, keys)):
+            gate.discard_all(dead)
+    disk = gate.disk
+    store = state.store_or_none
     if disk is None or store is None:
         return ""
 
     def is_dead_on_disk(head: BlockKey) -> bool:
         record = index.get(head) if (index := disk.index()) is not None else None
-        return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
+        return record is None or record.turn < gate.order.floors.find_cutoff(store.weights, record.tenant, head)
 
     # Call the disk tier at least once, even with no keys to delete, because that call is what reveals a failed drive.
     for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):

@@ -19,43 +19,27 @@ from functools import partial
 import grpc.aio
 
 from kvferry.common.protocol.links import CloseProbe, PortActivity, Probe, ProbeGrant, ProbeOrder
+from kvferry.common.refusals import Refusals
 from kvferry.common.values import name_list
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.errors import ConfigError, KvferryError, OverloadedError, StaleGrantError
+from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.links.measurement import Measurement, Scratch, measure
 from kvferry.kvstore.daemon.links.pairings import Pairings
-from kvferry.kvstore.daemon.links.port_activity import (
-    RECENT_SECONDS,
-    ActivityReader,
-    ByteCounts,
-    Carriers,
-    find_interface,
-    read_byte_counts,
-)
+from kvferry.kvstore.daemon.links.port_activity import RECENT_SECONDS, ActivityReader, Carriers, find_interface
 from kvferry.kvstore.daemon.links.starvation import Starvation, StarvationMeter
-from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.threads import OwnThreads, in_own_thread
 from kvferry.proto.codec import links, rpc
 from kvferry.transfer.fabric.diagnosis import Signal
+from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.watcher import WATCHER
-from kvferry.types import Path
+from kvferry.types import NodeAddress, Path
 
-__all__ = [
-    "RECENT_SECONDS",
-    "ByteCounts",
-    "Carriers",
-    "Measurement",
-    "Prober",
-    "Scratch",
-    "describe_error",
-    "find_interface",
-    "measure",
-    "read_byte_counts",
-]
+__all__ = ["Prober", "describe_error"]
 
 _RPC_SECONDS = 2.0
 _GRANT_SECONDS = 6.0
@@ -81,22 +65,27 @@ class _Inbound:
 class Prober:
     """Sends and receives probes, the test transfers that measure the link between two sidecars.
 
-    Probes never touch KV. They use a scratch buffer, which is allocated on first use. ``node`` is the sidecar's first block pool,
-    and is needed only for the sidecar's addresses and its counts of refused connections.
+    Probes never touch KV. They use a scratch buffer, which is allocated on first use. ``address``, ``endpoint`` and
+    ``refusals`` are those of the sidecar's first pool.
     """
 
     def __init__(
         self,
         config: DaemonConfig,
-        node: BasePool,
         data_port: DataPort,
         fabric: FabricMonitor,
         list_ports: Callable[[], Sequence[Port]],
+        *,
+        address: NodeAddress,
+        endpoint: DataEndpoint,
+        refusals: Refusals,
+        stalls: StallWatch,
     ) -> None:
         self.meter = StarvationMeter()
         self.pairings = Pairings()
         self._config = config
-        self._node = node
+        self._open_scratch = partial(Scratch, address, endpoint, refusals=refusals)
+        self._stalls = stalls
         self._data_port = data_port
         self._fabric = fabric
         self._list_ports = list_ports
@@ -195,7 +184,7 @@ class Prober:
         return scratch
 
     def _create_scratch(self, ports: Sequence[Port]) -> Scratch:
-        scratch = Scratch(self._node.address, self._node.endpoint, ports, self._node.refusals)
+        scratch = self._open_scratch(ports)
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(scratch.close)
             if Path.RDMA in self._config.path.paths:
@@ -261,7 +250,7 @@ class Prober:
         elif path is Path.RDMA:
             result.peer_rail = self.pairings.get_peer_port(peer, rail) or ""
         elif path is Path.TCP and result.error:
-            self._node.stalls.suspect(grant.endpoint.tcp)
+            self._stalls.suspect(grant.endpoint.tcp)
         closing = CloseProbe(grant.window, path.value, result.peer_rail, result.bytes)
         remote = await rpc.call(channel, links.CLOSE_PROBE, closing, _RPC_SECONDS, peer)
         # A probe that failed because its port is down is a real fault, even if the host was also short of CPU.

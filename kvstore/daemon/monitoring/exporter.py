@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
 from itertools import product
 
@@ -15,10 +15,10 @@ from kvferry.common import logs
 from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 from kvferry.errors import KvferryError, Reason
 from kvferry.handoff import HandoffReport
-from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.tiers.costs import PrefetchOutcome
 from kvferry.node import RDMA_REQUIRED, NodeState, Port, Refusal
 from kvferry.transfer.exchange.reading import is_peer_abort
 from kvferry.transfer.fabric.diagnosis import Signal
@@ -52,6 +52,7 @@ class Exporter:
         self._is_waiting = is_waiting
         self._describe_progress = describe_progress
         self._nodes: list[BasePool] = []
+        self._prefetches: dict[BasePool, Mapping[PrefetchOutcome, int]] = {}
         self._sent: dict[tuple[TrafficClass, Path, str], tuple[Counter, Counter, list[Histogram]]] = {}
         self._metrics = metrics = Metrics(SIDECAR_TABLE, SIDECAR_PREFIX)
         ProcessCollector(registry=metrics.registry)
@@ -63,9 +64,14 @@ class Exporter:
             metrics.counter("transfers").labels(traffic.name.lower(), path.value, _COMPLETE)
             metrics.counter("path_fallbacks").labels(path.value)
 
-    def add_pool(self, node: BasePool) -> None:
-        """Include a pool in the metrics. The sidecar is ready only while the first pool that was added has a worker."""
+    def add_pool(self, node: BasePool, prefetches: Mapping[PrefetchOutcome, int] | None = None) -> None:
+        """Include a pool in the metrics. One that caches blocks also has live counts of its ``prefetches``.
+
+        The sidecar is ready only while the first pool that was added has a worker.
+        """
         self._nodes.append(node)
+        if prefetches is not None:
+            self._prefetches[node] = prefetches
 
     def add_fabric(self, fabric: FabricMonitor) -> None:
         fabric.on_sample = FabricMetrics(self._metrics).add
@@ -84,7 +90,7 @@ class Exporter:
         primary = self._nodes[0]
         if not primary.lifecycle.takes_work:
             return NodeState.DRAINING
-        if self._is_waiting() or not primary.worker_or_none:
+        if self._is_waiting() or not primary.state.worker_or_none:
             return NodeState.STARTING
         return NodeState.READY
 
@@ -125,10 +131,10 @@ class Exporter:
             }
             for name, value in values.items():
                 metrics.gauge(name).labels(node.address.node).set(value)
-            if isinstance(node, CachePool):
-                num_retained = store.ask(lambda pool, _: pool.num_retained) if (store := node.store_or_none) else 0
+            if node in self._prefetches:
+                num_retained = store.ask(lambda pool, _: pool.num_retained) if (store := node.state.store_or_none) else 0
                 metrics.gauge("retained_blocks").labels(node.address.node).set(num_retained)
-                for outcome, count in node.prefetches.items():
+                for outcome, count in self._prefetches[node].items():
                     counter = metrics.counter("prefetches").labels(node.address.node, outcome.value)
                     counter.reset()
                     counter.inc(count)

@@ -88,8 +88,8 @@ class CacheServices:
         restore = partial(leases.lease, retries=False)
         reader = ValueReader(node, peers, channels)
         self._values = ValueService(node, self.members, self._prefetcher, reader, self._long_reads, restore, self._release)
-        self._sweeper = Sweeper(node)
-        self.keeper = Keeper(node, node.disk) if node.disk else None
+        self._sweeper = Sweeper(node.state, node.gate, node.disk)
+        self.keeper = Keeper(node.disk, state=node.state, clock=node.clock) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
         self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
         writes = Writes(

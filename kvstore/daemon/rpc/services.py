@@ -99,7 +99,7 @@ class PoolServices:
         node = self._node
         if isinstance(node, CachePool) and (node.disk or node.objects):
             self._stop_serving()
-            await flush_tiers(node, seconds, may_go_on)
+            await flush_tiers(node.address, node.disk, node.objects, seconds, may_go_on)
 
     async def leave(self) -> None:
         """End the worker's session and withdraw from the directory."""

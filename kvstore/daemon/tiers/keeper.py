@@ -18,13 +18,14 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 
+from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, get_tenant
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex, Keep
@@ -52,8 +53,9 @@ class Keeper:
     It protects those that an operator has pinned, and those that a request has asked to retain for some time.
     """
 
-    def __init__(self, node: CachePool, disk: DiskTier) -> None:
-        self._node = node
+    def __init__(self, disk: DiskTier, *, state: PoolState, clock: Clock) -> None:
+        self._state = state
+        self._clock = clock
         self._disk = disk
         # The block store whose saved pins have been loaded. The pool replaces its store when the model or layout changes, so a
         # different store means that another pin file must be loaded.
@@ -119,21 +121,21 @@ class Keeper:
 
         Call this just before the request releases its blocks.
         """
-        if (store := self._node.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
+        if (store := self._state.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
             tenant = get_tenant(store.namespace_of(owner))
-            deadline = self._node.clock.now() + seconds
+            deadline = self._clock.now() + seconds
             for keys in store.ask(lambda pool, _: pool.chains_of(owner)):
                 self._retained.add(keys, tenant, deadline)
 
     async def _sync(self) -> None:
-        if (store := self._node.store_or_none) is None:
+        if (store := self._state.store_or_none) is None:
             return
         if self._disk.index() is None:
             tenants = store.ask(lambda pool, _: pool.quotas.limits)
-            self._retained.drop_excess(self._node.clock.now(), _MAX_WAITING_BLOCKS, dict.fromkeys(tenants, _MAX_WAITING_BLOCKS))
+            self._retained.drop_excess(self._clock.now(), _MAX_WAITING_BLOCKS, dict.fromkeys(tenants, _MAX_WAITING_BLOCKS))
         if store is not self._store:
             await self._load(store)
-        if store is not self._store or store is not self._node.store_or_none or (index := self._disk.index()) is None:
+        if store is not self._store or store is not self._state.store_or_none or (index := self._disk.index()) is None:
             self._written = None
             return
         if index is not self._index:
@@ -148,7 +150,7 @@ class Keeper:
 
     async def _find_files(self, store: Store) -> list[Path]:
         folders = await self._disk.find_format_dirs()
-        return [folder / _FILE for folder in folders] if store is self._node.store_or_none else []
+        return [folder / _FILE for folder in folders] if store is self._state.store_or_none else []
 
     async def _load(self, store: Store) -> None:
         self._pins = {}
@@ -201,7 +203,7 @@ class Keeper:
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
         room = len(index.slots)
         quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in store.quotas.items()}
-        self._retained.drop_excess(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
+        self._retained.drop_excess(self._clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
         pinned = {each for key, saved in self._pins.items() for each in (key, *saved.tail)}
         newly_pinned = pinned - self._pinned_on_disk
         changed = (self._retained.take_changed() | self._pinned_on_disk) - pinned
@@ -218,7 +220,7 @@ class Keeper:
         store = self._store
         pending = self._unrestored
         for key in list(pending):
-            if store is None or not self._node.serves(store) or (index := self._disk.index()) is None:
+            if store is None or not self._state.serves(store) or (index := self._disk.index()) is None:
                 return
             keys = _find_chain(index, key)
             saved = self._pins.get(key)
@@ -228,7 +230,7 @@ class Keeper:
                 # error, because the load is then retried later.
                 with contextlib.suppress(KvferryError):
                     await self._restore(store, index, keys, saved)
-                if store.count_prefix(keys) < len(keys) and (must_retry or not self._node.serves(store)):
+                if store.count_prefix(keys) < len(keys) and (must_retry or not self._state.serves(store)):
                     continue
             pending.remove(key)
 

@@ -12,7 +12,6 @@ from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.threads import OwnThreads
-from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
 from kvferry.kvstore.objects.bucket import Bucket
 from kvferry.kvstore.objects.rechecks import Rechecks
@@ -40,10 +39,8 @@ _MAX_TOTAL_READ_BYTES = 256 << 20
 _THREADS = 2
 
 
-class PoolOwner(Protocol):
-    """The part of a sidecar's cache pool that the object tier uses."""
-
-    costs: CostModel
+class CurrentStore(Protocol):
+    """The part of ``PoolState`` that the object tier uses."""
 
     @property
     def store_or_none(self) -> Store | None: ...

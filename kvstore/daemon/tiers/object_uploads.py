@@ -14,7 +14,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_run
+from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, CurrentStore, ObjectPool, name_run
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import (
     REFRESH_SECONDS,
@@ -46,7 +46,7 @@ class Uploader:
 
     def __init__(
         self,
-        node: PoolOwner,
+        state: CurrentStore,
         arena: Bytes,
         bucket: Bucket,
         clock: Clock,
@@ -55,7 +55,7 @@ class Uploader:
         is_dead: Callable[[BlockKey], bool],
         find_unnamed_tenant: Callable[[BlockKey], int],
     ) -> None:
-        self._node = node
+        self._state = state
         self._arena = arena
         self._bucket = bucket
         self._clock = clock
@@ -87,7 +87,7 @@ class Uploader:
         """Upload queued blocks concurrently until none is left, the bucket fails, or the pool changes its model or layout."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while self._node.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
+            while self._state.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
                 # Throttle uploads during a restore, because a request is waiting for its downloads.
                 max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size
                 for run in await self.find_due(pool, max_uploads - len(uploads), skip=uploads):
@@ -160,7 +160,7 @@ class Uploader:
         with pool.backlog.watching(run) as is_unchanged:
             buffer, records = await self._threads.run(lambda: _gather(self._arena, run, blocks, pool, origin))
             await pool.backlog.catch_up()
-        if self._node.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
+        if self._state.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
             return False
         started = self._clock.now()
         with floors.uploading(name, origin) if floors else contextlib.nullcontext():

@@ -27,9 +27,9 @@ from kvferry.kvstore.daemon.blocks.slots import fill
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.tiers.costs import Cost
+from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
 from kvferry.kvstore.daemon.tiers.object_downloads import Downloader
-from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, ObjectPool, PoolOwner, name_full_runs
+from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, CurrentStore, ObjectPool, name_full_runs
 from kvferry.kvstore.daemon.tiers.object_uploads import Uploader
 from kvferry.kvstore.disk.records import NO_TENANT
 from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
@@ -67,21 +67,24 @@ class ObjectTier:
 
     def __init__(
         self,
-        node: PoolOwner,
         arena: Bytes,
         bucket: Bucket,
         clock: Clock,
         floors: BucketFloors | None = None,
         is_dead: Callable[[BlockKey], bool] = lambda _: False,
         find_unnamed_tenant: Callable[[BlockKey], int] = lambda _: NO_TENANT,
+        *,
+        state: CurrentStore,
+        costs: CostModel,
     ) -> None:
         self._floors = floors
-        self._node = node
+        self._state = state
+        self._costs = costs
         self._arena = arena
         self._bucket = bucket
         self._clock = clock
         self._threads = CopyThreads()
-        self._uploader = Uploader(node, arena, bucket, clock, self._threads, floors, is_dead, find_unnamed_tenant)
+        self._uploader = Uploader(state, arena, bucket, clock, self._threads, floors, is_dead, find_unnamed_tenant)
         self._downloader = Downloader(bucket, clock, self._threads)
         self._pool: ObjectPool | None = None
         # For each prefix whose download from the bucket timed out, the key of the block at which it stopped. The bucket may still
@@ -264,7 +267,7 @@ class ObjectTier:
 
     def _find_break_even(self) -> int | None:
         """Return the fewest blocks that are faster to restore than to compute, or None if the bucket is too slow or failing."""
-        computing = self._node.costs.computing()
+        computing = self._costs.computing()
         if not self._cost.pays(computing) or not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return None
         return max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
@@ -323,7 +326,7 @@ class ObjectTier:
         deadline = started + _READ_SECONDS
         num_restored = 0
         # Stop if the worker has detached, or the pool's memory has been given to another model or layout.
-        while names and self._node.serves(store):
+        while names and self._state.serves(store):
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             read = partial(self._downloader.read, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
             names = []
@@ -357,7 +360,7 @@ class ObjectTier:
 
     def _current(self) -> ObjectPool | None:
         """Return the object tier's state for the pool's current model and layout, or None if no worker has set them."""
-        store = self._node.store_or_none
+        store = self._state.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
             self._pool = ObjectPool(store, self._arena, self._bucket, self._floors, self._clock.now())
         return self._pool if store is not None else None

@@ -12,7 +12,6 @@ from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.cache.sweeper import Sweeper
-from kvferry.kvstore.daemon.erasing.memory import FreeMemory
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.record_table import RecordTable
@@ -34,8 +33,8 @@ SYSTEM_PROMPT = make_keys("system", 1)
 def open_store(start_sidecar, attach, monkeypatch):
     """Start a sidecar with NUM_BLOCKS tiny blocks, and return its worker and its cache pool."""
     nodes = []
-    initialize = FreeMemory.__init__
-    monkeypatch.setattr(FreeMemory, "__init__", lambda self, node: nodes.append(node) or initialize(self, node))
+    initialize = CachePool.__post_init__
+    monkeypatch.setattr(CachePool, "__post_init__", lambda node: nodes.append(node) or initialize(node))
 
     def start(**flags):
         worker = attach(start_sidecar(store_bytes=NUM_BLOCKS * TINY.layout.block_bytes, **flags), worker=TINY)
@@ -106,13 +105,13 @@ def test_erase_that_outlasts_its_patience_blames_no_held_blocks_while_it_advance
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
     clock = SimpleNamespace(now=lambda: clock.seconds, seconds=node.clock.now())
-    node.clock = clock
+    monkeypatch.setattr(node.clock, "now", clock.now)
 
     def pass_time(num_discarded, *_):
         clock.seconds += 100.0 * num_discarded / NUM_BLOCKS
         return {report(floor).problem for floor in node.order.floors for report in node.order.reporters}
 
-    problems = record(CachePool, "discard", pass_time)
+    problems = record(Gate, "discard_all", pass_time)
     status, output = erase([worker.sidecar], "--tenant=acme")
     assert status == 0
     assert f"memory {num_stored}" in output
@@ -131,7 +130,7 @@ def test_erase_of_a_tenant_without_blocks_does_not_scan_a_full_store(erase, open
 def test_erase_of_a_model_evicts_in_pieces_and_checks_no_block_by_itself(erase, open_store, record):
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
-    pieces = record(CachePool, "discard", lambda num_discarded, *_: num_discarded)
+    pieces = record(Gate, "discard_all", lambda num_discarded, *_: num_discarded)
     checks = record(Gate, "is_dead")
     assert erase([worker.sidecar], "--model=m")[0] == 0
     assert sum(pieces) == num_stored
@@ -145,7 +144,7 @@ def test_request_for_an_erased_system_prompt_misses_without_evicting_all_of_its_
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sweeper, "_apply_floor", lambda *_: asyncio.sleep(0))
         erase([worker.sidecar], "--tenant=acme")
-    pieces = record(CachePool, "discard", lambda num_discarded, *_: num_discarded)
+    pieces = record(Gate, "discard_all", lambda num_discarded, *_: num_discarded)
     assert not worker.call(api.LEASE, Lease("reader", SYSTEM_PROMPT + make_keys(0, 255), "acme"))
     assert 0 < sum(pieces) < NUM_BLOCKS // 3
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvferry.kvstore.daemon.links.prober import Carriers, read_byte_counts
+from kvferry.kvstore.daemon.links.port_activity import Carriers, read_byte_counts
 from kvferry.transfer.fabric import netlink
 
 

@@ -85,7 +85,7 @@ def test_slow_drive_saves_and_loads_a_long_log_without_a_timeout(fleet, monkeypa
 
         monkeypatch.setattr(os, "pread", read_slowly)
         sidecar.start()
-        await sidecar.service.wait_until_loaded()
+        await sidecar.service.storage.wait_until_loaded()
         assert all(sidecar.order.find_changes(heads))
 
     fleet.run(restart())

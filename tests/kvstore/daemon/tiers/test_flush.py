@@ -1,7 +1,6 @@
 """A stopping pool waits for its tiers for as long as they make progress."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -36,6 +35,6 @@ async def test_flush_outlasts_its_period_until_the_disk_stalls_or_the_sidecar_is
     max_blocks, may_go_on, num_written, warning, caplog
 ):
     disk = SlowDisk(20, max_blocks)
-    await flush_tiers(SimpleNamespace(address="n", disk=disk, objects=None), 0.001, lambda _: may_go_on)
+    await flush_tiers("n", disk, None, 0.001, lambda _: may_go_on)
     assert disk.num_written == num_written
     assert warning in caplog.text if warning else not caplog.text

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 from kvferry.clock import Clock, SystemClock
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
-from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.transfer.regions import Bytes
@@ -28,10 +30,14 @@ def open_tiers(
     config: DaemonConfig,
     arena: Bytes,
     stack: AsyncExitStack,
-    node: CachePool,
     disk_dirs: Sequence[Path] = (),
     hung: Sequence[Path] = (),
     floors: BucketFloors | None = None,
+    *,
+    state: PoolState,
+    gate: Gate,
+    clock: Clock,
+    costs: CostModel,
 ) -> tuple[DiskTier | None, ObjectTier | None]:
     """Open the disk and object storage tiers that ``config`` enables, and register their clean-up with ``stack``.
 
@@ -46,14 +52,14 @@ def open_tiers(
     if config.disk_dir is not None:
         folders, failed = lock_working_folders(disk_dirs or [config.disk_dir], hung)
         first = folders[0] if folders else None
-        disk = DiskTier(arena, first, config.disk_bytes, config.disk_write, folders[1:], failed, state=node.state, gate=node.gate)
+        disk = DiskTier(arena, first, config.disk_bytes, config.disk_write, folders[1:], failed, state=state, gate=gate)
         stack.push_async_callback(disk.close)
     if config.object_url:
-        bucket = floors.bucket if floors else open_bucket(config.object_url, node.clock)
+        bucket = floors.bucket if floors else open_bucket(config.object_url, clock)
         # The object tier needs the optional obstore package, so import it only when needed.
         from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-        objects = ObjectTier(node, arena, bucket, node.clock, floors, node.is_dead, node.gate.find_unnamed_tenant)
+        objects = ObjectTier(arena, bucket, clock, floors, gate.is_dead, gate.find_unnamed_tenant, state=state, costs=costs)
         stack.push_async_callback(objects.close)
     return disk, objects
 
