@@ -11,8 +11,9 @@ from tests.kvstore.daemon.erasing import markers
 def erase(capsys, monkeypatch):
     """Run the command against some sidecars, and return its status and output."""
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
-    for name in ("unopened._START", "objects._SETTLE", "objects._RETRY", "eraser._MIN_RETRY", "memory._POLL"):
+    for name in ("objects._SETTLE", "objects._RETRY", "eraser._MIN_RETRY", "memory._POLL"):
         monkeypatch.setattr(f"kvferry.kvstore.daemon.erasing.{name}_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.kvstore.daemon.tiers.unopened_disks._START_SECONDS", 0.02)
     for name in ("_POLL", "_PATIENCE"):
         monkeypatch.setattr(f"kvferry.router.admin.control.erasing.{name}_SECONDS", 0.03)
 
