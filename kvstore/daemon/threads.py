@@ -41,7 +41,7 @@ class OwnThreads(Executor):
     def __init__(self) -> None:
         self._working: set[Future[Any]] = set()
 
-    def is_quiet(self, seconds: float) -> bool:
+    def is_quiet(self, seconds: float | None) -> bool:
         """Wait up to ``seconds`` for all submitted work, and return whether it has finished."""
         return not futures.wait(set(self._working), seconds).not_done
 
@@ -62,7 +62,7 @@ class OwnThreads(Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if wait:
-            futures.wait(set(self._working))
+            self.is_quiet(None)
 
     def _start(self, run: Callable[[], None]) -> None:
         try:

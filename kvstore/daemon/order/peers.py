@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, ValuesView
 from dataclasses import dataclass, field
 
 from kvferry.errors import KvferryError, ProtocolError
@@ -90,53 +89,44 @@ class Peer:
             self.incarnation = self.pools[-1].address.incarnation
 
 
-class Peers(Mapping[str, Peer]):
-    """A sidecar's peers by control address. It keeps their names in the dictionary ``saved``, which outlives a restart."""
+class Peers(dict[str, Peer]):
+    """A sidecar's peers by control address. It keeps their names in the dictionary ``saved``, which outlives a restart.
+
+    Change it only with :meth:`ensure` and :meth:`forget`.
+    """
 
     def __init__(self, saved: dict[str, str]) -> None:
+        super().__init__()
         self._saved = saved
-        self._peers: dict[str, Peer] = {}
         self._rings = Rings()
         self._chosen: list[Peer] = []
 
-    def __getitem__(self, control: str) -> Peer:
-        return self._peers[control]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._peers)
-
-    def __len__(self) -> int:
-        return len(self._peers)
-
-    def values(self) -> ValuesView[Peer]:
-        return self._peers.values()
-
     def ensure(self, control: str, name: str, now: float) -> Peer:
         """Return the peer at an address, which has just been seen under this name. Add it if it is new."""
-        if control not in self._peers:
-            if len(self._peers) >= _MAX_PEERS:
-                self.forget(min(self._peers.values(), key=lambda peer: peer.seen_at))
-            self._peers[control] = Peer(control, name, now)
+        if control not in self:
+            if len(self) >= _MAX_PEERS:
+                self.forget(min(self.values(), key=lambda peer: peer.seen_at))
+            self[control] = Peer(control, name, now)
             self._rings.add(control)
-        peer = self._peers[control]
+        peer = self[control]
         peer.name = name
         peer.seen_at = now
         self._saved[control] = name
         return peer
 
     def forget(self, peer: Peer) -> None:
-        del self._peers[peer.control]
+        del self[peer.control]
         self._rings.remove(peer.control)
         self._saved.pop(peer.control, None)
 
     def list_nearest(self, own: str, num_each_way: int) -> list[Peer]:
         """Return the peers that are next to the sidecar at ``own`` in the rings, and so are or may become its neighbors."""
-        return [self._peers[control] for control in self._rings.list_nearest(own, num_each_way)]
+        return [self[control] for control in self._rings.list_nearest(own, num_each_way)]
 
     def choose_neighbors(self, own: str, now: float) -> None:
-        chosen = self._rings.choose(own, lambda control: self._peers[control].judge_health(now))
+        chosen = self._rings.choose(own, lambda control: self[control].judge_health(now))
         for peer in self._chosen:
             peer.is_chosen = False
-        self._chosen = [self._peers[control] for control in chosen]
+        self._chosen = [self[control] for control in chosen]
         for peer in self._chosen:
             peer.is_chosen = True

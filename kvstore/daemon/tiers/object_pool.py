@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
+from kvferry.clock import Clock
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.blocks.store import Store
@@ -50,15 +51,21 @@ class CurrentStore(Protocol):
 class ObjectPool:
     """The state for uploading a pool's blocks to object storage and restoring them. It covers one model and KV layout."""
 
-    def __init__(self, store: Store, arena: Bytes, bucket: Bucket, floors: BucketFloors | None, now: float) -> None:
+    def __init__(
+        self, store: Store, arena: Bytes, bucket: Bucket, clock: Clock, threads: CopyThreads, floors: BucketFloors | None
+    ) -> None:
         layout = store.layout
         self.store = store
-        self._floors = floors
+        self.arena = arena
+        self.bucket = bucket
+        self.clock = clock
+        self.threads = threads
+        self.floors = floors
         self.folder = folder_of(store.stored_layout, store.fingerprint)
         self.search = BucketSearch(bucket, self.folder, store.fingerprint, layout.block_bytes)
         self.backlog = PendingRuns(store, partial(is_head, arena, layout))
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
-        self.rechecks = Rechecks(now)
+        self.rechecks = Rechecks(clock.now())
         store.ask(lambda pool, _: pool.spare_for_copies())
         # Holds the precomputed offsets for copying blocks from a downloaded object into the pool. All downloads reuse these
         # offsets, each with its own memory.
@@ -75,7 +82,7 @@ class ObjectPool:
 
         Objects in the bucket that have an older timestamp count as deleted.
         """
-        return 0 if self._floors is None else self._floors.order.floors.find_stamp(self.store.weights, tenant)
+        return 0 if self.floors is None else self.floors.order.floors.find_stamp(self.store.weights, tenant)
 
 
 class CopyThreads:

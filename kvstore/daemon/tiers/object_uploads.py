@@ -7,15 +7,13 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from kvferry.clock import Clock
 from kvferry.common.supervisor import report_failure
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
-from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, CurrentStore, ObjectPool, name_run
-from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
+from kvferry.kvstore.daemon.tiers.object_pool import CurrentStore, ObjectPool, name_run
+from kvferry.kvstore.objects.bucket import BucketOperation
 from kvferry.kvstore.objects.runs import (
     REFRESH_SECONDS,
     RUN_BLOCKS,
@@ -30,7 +28,6 @@ from kvferry.kvstore.objects.runs import (
 from kvferry.kvstore.objects.sweep import fetch_origin
 from kvferry.kvstore.objects.window import MIN_UPLOADS
 from kvferry.kvstore.order.stamps import SECOND
-from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId
 
 _POLL_SECONDS = 0.1
@@ -45,22 +42,9 @@ class Uploader:
     """
 
     def __init__(
-        self,
-        state: CurrentStore,
-        arena: Bytes,
-        bucket: Bucket,
-        clock: Clock,
-        threads: CopyThreads,
-        floors: BucketFloors | None,
-        is_dead: Callable[[BlockKey], bool],
-        find_unnamed_tenant: Callable[[BlockKey], int],
+        self, state: CurrentStore, is_dead: Callable[[BlockKey], bool], find_unnamed_tenant: Callable[[BlockKey], int]
     ) -> None:
         self._state = state
-        self._arena = arena
-        self._bucket = bucket
-        self._clock = clock
-        self._threads = threads
-        self._floors = floors
         self._is_dead = is_dead
         self._find_unnamed_tenant = find_unnamed_tenant
 
@@ -79,7 +63,7 @@ class Uploader:
         await pool.backlog.catch_up()
         while True:
             runs = pool.backlog.list_oldest(max_runs, skip)
-            if not (ends := pool.rechecks.take(max_runs - len(runs), self._clock.now())):
+            if not (ends := pool.rechecks.take(max_runs - len(runs), pool.clock.now())):
                 return runs
             pool.backlog.requeue(ends)
 
@@ -87,7 +71,7 @@ class Uploader:
         """Upload queued blocks concurrently until none is left, the bucket fails, or the pool changes its model or layout."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while self._state.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
+            while self._state.store_or_none is pool.store and pool.bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
                 # Throttle uploads during a restore, because a request is waiting for its downloads.
                 max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size
                 for run in await self.find_due(pool, max_uploads - len(uploads), skip=uploads):
@@ -131,7 +115,7 @@ class Uploader:
 
     async def _is_uploaded(self, pool: ObjectPool, run: Run, name: str) -> bool:
         """Return whether the bucket has a copy of this object that is neither erased nor about to expire."""
-        found = await self._bucket.inspect(name)
+        found = await pool.bucket.inspect(name)
         if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
             return False
         # Check the size too. An object's name depends only on its last block, so another sidecar may have uploaded a shorter
@@ -140,7 +124,7 @@ class Uploader:
             return False
         if not (floor := pool.find_floor(self._describe_origin(pool, run).tenant)):
             return True
-        origin = await fetch_origin(self._bucket, found)
+        origin = await fetch_origin(pool.bucket, found)
         return origin is not None and origin.stamp >= floor
 
     async def _write(self, pool: ObjectPool, run: Run, name: str) -> bool:
@@ -149,7 +133,7 @@ class Uploader:
         Return False, without uploading, if a block was evicted before the copy finished, or if a request to erase data may cover
         it.
         """
-        floors = self._floors
+        floors = pool.floors
         if floors is not None and not floors.is_current:
             return False
         keys = [stored.key for stored in run]
@@ -158,14 +142,14 @@ class Uploader:
             return False
         origin = self._describe_origin(pool, run)
         with pool.backlog.watching(run) as is_unchanged:
-            buffer, records = await self._threads.run(lambda: _gather(self._arena, run, blocks, pool, origin))
+            buffer, records = await pool.threads.run(lambda: _gather(pool, run, blocks, origin))
             await pool.backlog.catch_up()
         if self._state.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
             return False
-        started = self._clock.now()
+        started = pool.clock.now()
         with floors.uploading(name, origin) if floors else contextlib.nullcontext():
-            await self._bucket.write(name, (buffer.memory[: len(run) * pool.store.layout.block_bytes].data, records))
-        pool.window.record_success(self._clock.now() - started)
+            await pool.bucket.write(name, (buffer.memory[: len(run) * pool.store.layout.block_bytes].data, records))
+        pool.window.record_success(pool.clock.now() - started)
         pool.spare_buffers.append(buffer)
         pool.rechecks.record_upload()
         pool.written += len(run)
@@ -173,13 +157,13 @@ class Uploader:
 
     def _describe_origin(self, pool: ObjectPool, run: Run) -> Origin:
         blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
-        if self._floors is None or not blocks:
+        if pool.floors is None or not blocks:
             return UNKNOWN_ORIGIN
         # Find the object's tenant from its blocks' namespaces. They are all equal, except that some may still be "", so max()
         # returns the real one.
         tenant = hash_tenant(max(block.namespace for block in blocks)) or self._find_unnamed_tenant(run[0].key)
-        stamp = self._floors.order.clock.stamp()
-        age = self._clock.now() - min(block.stored_at for block in blocks)
+        stamp = pool.floors.order.clock.stamp()
+        age = pool.clock.now() - min(block.stored_at for block in blocks)
         # Erasing a tenant or model deletes its objects with earlier timestamps, so use the time at which the oldest block was
         # cached. These blocks have survived all known erases, so do not let a rounding error date them before the latest one.
         return Origin(tenant, max(stamp - int(age * SECOND), pool.find_floor(tenant)))
@@ -195,12 +179,12 @@ def _name_objects(pool: ObjectPool, run: Run) -> dict[str, Run]:
     return {name_run(pool, [block.key for block in run]): run}
 
 
-def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: ObjectPool, origin: Origin) -> tuple[SlotBuffer, bytes]:
+def _gather(pool: ObjectPool, run: Run, blocks: Sequence[BlockId], origin: Origin) -> tuple[SlotBuffer, bytes]:
     """Copy blocks from the pool's memory into a buffer, and return it with their checksum records."""
     try:
         # Take a buffer only on the thread, so that uploads that wait for a thread use no memory.
         buffer = pool.spare_buffers.pop()
     except IndexError:
         buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
-    buffer.fill(arena, blocks)
+    buffer.fill(pool.arena, blocks)
     return buffer, build_trailer(run, buffer.memory[: len(run) * pool.store.layout.block_bytes], origin)

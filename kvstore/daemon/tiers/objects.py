@@ -28,7 +28,7 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
-from kvferry.kvstore.daemon.tiers.object_downloads import Downloader
+from kvferry.kvstore.daemon.tiers.object_downloads import read_objects
 from kvferry.kvstore.daemon.tiers.object_pool import CopyThreads, CurrentStore, ObjectPool, name_full_runs
 from kvferry.kvstore.daemon.tiers.object_uploads import Uploader
 from kvferry.kvstore.disk.records import NO_TENANT
@@ -84,8 +84,7 @@ class ObjectTier:
         self._bucket = bucket
         self._clock = clock
         self._threads = CopyThreads()
-        self._uploader = Uploader(state, arena, bucket, clock, self._threads, floors, is_dead, find_unnamed_tenant)
-        self._downloader = Downloader(bucket, clock, self._threads)
+        self._uploader = Uploader(state, is_dead, find_unnamed_tenant)
         self._pool: ObjectPool | None = None
         # For each prefix whose download from the bucket timed out, the key of the block at which it stopped. The bucket may still
         # have that block, so a client that is willing to wait gets another attempt instead of a miss.
@@ -328,7 +327,7 @@ class ObjectTier:
         # Stop if the worker has detached, or the pool's memory has been given to another model or layout.
         while names and self._state.serves(store):
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
-            read = partial(self._downloader.read, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
+            read = partial(read_objects, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
             names = []
             try:
                 restored = await fill(store, self._arena, owner, keys, stored, read, namespace=namespace)
@@ -362,7 +361,7 @@ class ObjectTier:
         """Return the object tier's state for the pool's current model and layout, or None if no worker has set them."""
         store = self._state.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
-            self._pool = ObjectPool(store, self._arena, self._bucket, self._floors, self._clock.now())
+            self._pool = ObjectPool(store, self._arena, self._bucket, self._clock, self._threads, self._floors)
         return self._pool if store is not None else None
 
     def _drop_buffers(self) -> None:
