@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -148,6 +148,13 @@ def mark_head(key: BlockKey, marker: bytes) -> BlockKey:
 
 def get_marker(key: BlockKey) -> bytes:
     return key[_MARKER_START:_MARKER_END]
+
+
+def sample_markers(keys: Sequence[BlockKey]) -> Iterable[BlockKey]:
+    """Return one of ``keys`` for each marker among them."""
+    if len(keys) < 2 or len(set(memoryview(b"".join(keys)).cast("I")[2::4])) == 1:
+        return keys[:1]
+    return {get_marker(key): key for key in keys}.values()
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:

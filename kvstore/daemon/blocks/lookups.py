@@ -105,6 +105,18 @@ class Lookups:
         for part in parts:
             use.blocks[part.missed] += part.blocks
 
+    def count_values(self, namespace: Namespace, num_found: int, missing: Sequence[BlockKey]) -> None:
+        """Count a lookup of values that found ``num_found`` blocks and missed the heads ``missing``. It has no request ID."""
+        use = self._touch(namespace)
+        use.blocks[None] += num_found
+        if self._store is None or not missing:
+            return
+        self._store.ask(lambda pool, _: pool.count_value_misses(missing))
+        if self._apply_journal(self._store) == _EVENTS_PER_STEP:
+            self._is_behind.set()
+        for part in self.misses.explain(missing, bytes(len(missing)), self._clock.now()):
+            use.blocks[part.missed] += part.blocks
+
     def count_reuse(self, request: Acquire, acquired: Acquired) -> None:
         """Update the cache hit statistics of each storage tier for a prompt that an engine is about to prefill.
 

@@ -39,6 +39,7 @@ from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
+from kvferry.kvstore.pool.values import FoundValues, ValueQuery
 from kvferry.layout import Layout
 from kvferry.node import Holding
 from kvferry.transfer.engine import Engine
@@ -371,6 +372,11 @@ class Store:
         """Return the block cached under each key, or None for a miss."""
         with self._lock:
             return self._pool.find(keys)
+
+    def find_values(self, query: ValueQuery) -> FoundValues:
+        with self._lock:
+            self._pool.pass_time(self._clock.now())
+            return self._pool.find_values(query)
 
     def peek(self, key: BlockKey) -> Block | None:
         """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 
@@ -38,6 +38,21 @@ class Deleter:
     gate: Gate
     disk: DiskTier | None
     _deletions: Deletions = field(default_factory=Deletions)
+
+    def try_delete_values(self, heads: Sequence[BlockKey], respond: Callable[[DeletedValues], None]) -> bool:
+        """Do :meth:`delete_values` and respond, unless that has to wait for a disk."""
+        storage = self.gate.order.storage
+        if self.disk is not None or (storage is not None and storage.may_have_to_save):
+            return False
+        store = self.state.last_generation.store
+        found = bytes([block is not None for block in store.find(heads)])
+        self.gate.record_deletes(heads)
+        store.evict(heads)
+        is_done = store.find(heads).count(None) == len(heads)
+        respond(DeletedValues(found, is_done))
+        if not is_done or not self._deletions.is_empty:
+            self._end_deletions(store, heads)
+        return True
 
     async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""

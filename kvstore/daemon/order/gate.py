@@ -27,7 +27,16 @@ from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
-from kvferry.kvstore.value_heads import Version, get_marker, read_header, read_version, read_versions, write_stamp, write_stamps
+from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.value_heads import (
+    Version,
+    read_header,
+    read_version,
+    read_versions,
+    sample_markers,
+    write_stamp,
+    write_stamps,
+)
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import NodeInfo
 from kvferry.transfer.regions import Bytes
@@ -37,6 +46,7 @@ _ARENA_REGION = 0
 # A write can race with a bulk deletion (an erase). If it finishes within this time after the deletion was issued, it may have
 # started earlier, so its blocks can be treated as deleted too.
 _ERASE_SECONDS = 1.0
+_NEVER = (1 << 64) - 1  # No stamp is later.
 MAX_DISCARDED = 2048
 """The number of dead blocks that are evicted at once, which takes a few milliseconds."""
 
@@ -248,12 +258,23 @@ class Gate:
             return False
         return self._is_stale(store, key, self.read_version(key), namespace)
 
-    def find_live(self, heads: Sequence[BlockKey], namespace: Namespace) -> Iterator[tuple[BlockKey, BlockId]]:
-        """Yield each of ``heads`` that is in memory and not dead, with its block. The pool must not change meanwhile."""
+    def find_values(
+        self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int, skipped: Collection[BlockKey] = ()
+    ) -> FoundValues:
+        """Find the first of the values that are in memory and not stale, up to ``max_blocks`` but at least one.
+
+        Stale values are deferred, like those in ``skipped``. Raises ProtocolError if a head is another kind of block.
+        """
         store = self._state.last_generation.store
-        for head, block, _, is_stale, _ in self._check_each(store, heads, namespace):
-            if not is_stale:
-                yield head, block
+        min_stamp = self._find_safe_stamp(store, heads, namespace)
+        logs = [log.get_index() for log in self.order.list_used_logs()]
+        memory = self._get_arena().data
+        while True:
+            found = store.find_values(ValueQuery(heads, memory, store.layout.block_bytes, max_blocks, min_stamp, logs, skipped))
+            stale = [head for head in found.suspects if self._is_stale(store, head, self.read_version(head), namespace)]
+            if not stale:
+                return found
+            skipped = {*skipped, *stale}
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
         """Evict a KV prefix or a client's byte string from memory if it is stale: overwritten, deleted or erased.
@@ -391,19 +412,18 @@ class Gate:
             is_suspect = version is None or version.alias is not None or version.stamp < min_stamp or version.stamp < changed_at
             yield head, block, version, is_suspect and self._is_stale(store, head, version, namespace), changed_at
 
-    def _find_safe_stamp(self, store: Store, heads: Sequence[BlockKey], namespace: Namespace) -> float:
+    def _find_safe_stamp(self, store: Store, heads: Sequence[BlockKey], namespace: Namespace) -> int:
         """Return the stamp from which on neither a floor nor a forgotten change can make one of these values stale."""
         order = self.order
         stamp = max(order.puts.own_horizon, order.deletes.own_horizon)
         if not order.floors:
             return stamp
         if order.erased_at and not namespace:  # Each block may have another tenant.
-            return math.inf
-        by_marker = dict(zip(map(get_marker, heads), heads, strict=True))
-        for head in by_marker.values():
+            return _NEVER
+        for head in sample_markers(heads):
             for floor in order.floors.select(store.weights, hash_tenant(namespace), head):
                 if floor.scope in order.erased_at:  # An erase also depends on when the block was cached.
-                    return math.inf
+                    return _NEVER
                 stamp = max(stamp, floor.stamp)
         return stamp
 

@@ -116,6 +116,9 @@ class RecentChanges:
         try:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            if len(records) == 1:
+                os.pwrite(self._fd, records[0], offset)
+                return
             data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
             for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
                 data[start : start + RECORD_BYTES] = record
@@ -169,6 +172,11 @@ class Storage:
     def is_complete(self) -> bool:
         """Whether all records of puts, deletes and erases that earlier sidecar processes saved have been read."""
         return self._has_searched and self._local.is_read and all(copy.is_read for copy in self._copies.values())
+
+    @property
+    def may_have_to_save(self) -> bool:
+        """Whether :meth:`save` may wait after a new put or delete. It does not if the sidecar has no disk and no new erase."""
+        return self._disk_dir is not None or bool(self._copies) or self._local.floors_version < self._order.floors.version
 
     @essential("the log of deletes and erases")
     async def run(self) -> None:

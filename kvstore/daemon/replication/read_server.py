@@ -13,7 +13,6 @@ from kvferry.handoff import HandoffReport
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.order.values import find_values
 from kvferry.kvstore.daemon.replication.copying import lease_prefix
 from kvferry.kvstore.daemon.replication.peers import same_blocks
 from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
@@ -57,7 +56,7 @@ class ReadServer:
     async def find_values(self, request: FindValues) -> tuple[BlockKey, ...]:
         """Return the keys of the requested values that :meth:`lend` would send from memory."""
         heads = list(filter(self._node.gate.may_lend, request.heads))
-        found = find_values(self._node, heads, request.namespace, request.max_blocks)
+        found = self._node.gate.find_values(heads, request.namespace, request.max_blocks)
         keys = tuple(chain.from_iterable(found.whole))
         return keys if len(keys) <= request.max_blocks else ()
 
@@ -77,8 +76,8 @@ class ReadServer:
             raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
         gate = self._node.gate
         if request.heads:
-            lendable = {head for head, _ in gate.find_live(request.heads, request.namespace) if gate.may_lend(head)}
-            if len(lendable) < len(request.heads):
+            found = gate.find_values(request.heads, request.namespace, len(request.keys))
+            if len(found.whole) < len(request.heads) or not all(map(gate.may_lend, request.heads)):
                 return BlocksRead(0, None)
         disk = None if request.heads else self._disk
         owner = OwnerId(f"{request.ticket.grant.request}/source")

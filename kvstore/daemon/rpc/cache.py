@@ -20,6 +20,9 @@ from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.cache.sweeper import Sweeper
+from kvferry.kvstore.daemon.cache.value_pool import ValuePool
+from kvferry.kvstore.daemon.cache.value_reads import ValueReads
+from kvferry.kvstore.daemon.cache.value_writes import ValueWrites
 from kvferry.kvstore.daemon.cache.writes import Writes
 from kvferry.kvstore.daemon.membership.announcer import Reporter
 from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
@@ -30,13 +33,13 @@ from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
-from kvferry.kvstore.daemon.rpc.values import ValueService
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
-from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.proto.codec.framed import Shortcut
 from kvferry.types import OwnerId, RequestId, request_of
 
 __all__ = ["CacheServices"]
@@ -85,9 +88,31 @@ class CacheServices:
             pull=self._pull,
             release=self._release,
         )
-        restore = partial(leases.lease, retries=False)
-        reader = ValueReader(node, peers, channels)
-        self._values = ValueService(node, self.members, self._prefetcher, reader, self._long_reads, restore, self._release)
+        value_pool = ValuePool(node.state, self.members, self._release)
+        value_reads = ValueReads(
+            pool=value_pool,
+            holds=node.holds,
+            clock=node.clock,
+            gate=node.gate,
+            deleter=node.deleter,
+            lookups=node.lookups,
+            disk=node.disk,
+            long_reads=self._long_reads,
+            restore=partial(leases.lease, retries=False),
+            bring=ValueReader(node, peers, channels).bring,
+            own_directory=directory if isinstance(directory, EmbeddedDirectory) and node.objects is None else None,
+        )
+        self._value_writes = value_writes = ValueWrites(
+            pool=value_pool,
+            holds=node.holds,
+            gate=node.gate,
+            deleter=node.deleter,
+            prefetcher=self._prefetcher,
+            disk=node.disk,
+            lookups=node.lookups,
+            links=node.links,
+            pending_writes=node.pending_writes,
+        )
         self._sweeper = Sweeper(node.state, node.gate, node.disk)
         self.keeper = Keeper(node.disk, state=node.state, clock=node.clock) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
@@ -135,9 +160,11 @@ class CacheServices:
             (api.COMMIT, lambda request, _: _acknowledge(writes.commit(request))),
             (api.PROBE_BLOCKS, self._probe_blocks),
             (api.DELETE_BLOCKS, lambda keys, _: node.deleter.delete_durably(keys)),
-            (api.DELETE_VALUES, lambda heads, _: node.deleter.delete_values(heads)),
+            (api.DELETE_VALUES, Shortcut(node.deleter.try_delete_values, lambda heads, _: node.deleter.delete_values(heads))),
             (api.LIST_VALUES, lambda request, _: node.deleter.list_values(request, directory)),
-            *self._values.handlers,
+            (api.LEASE_VALUES, Shortcut(value_reads.try_read, lambda request, _: value_reads.read(request))),
+            (api.RESERVE_VALUES, lambda request, _: value_writes.reserve(request)),
+            (api.COMMIT_VALUES, lambda request, _: value_writes.commit(request)),
         ]
 
     def create_work(self) -> list[Coroutine[None, None, None]]:
@@ -166,7 +193,7 @@ class CacheServices:
             self.keeper.retain(owner)
         self._long_reads.cancel(owner)
         self._restorer.cancel(owner)
-        self._values.cancel(owner)
+        self._value_writes.cancel(owner)
         self._joint_writes.forget(owner)
         self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)

@@ -37,7 +37,7 @@ def test_a_batch_costs_a_few_calls_to_the_sidecar(connect, start_sidecar, monkey
         calls.clear()
         return call(*arguments), calls.total()
 
-    monkeypatch.setattr("kvferry.kvstore.daemon.rpc.values._START_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.cache.value_reads._START_SECONDS", 60.0)
     keys, old = make_batch(128)
     _, new = make_batch(128, seed=1)
     assert measure(client.lookup_values, keys) == ([None] * 128, 1)
@@ -46,7 +46,7 @@ def test_a_batch_costs_a_few_calls_to_the_sidecar(connect, start_sidecar, monkey
     assert measure(client.lookup_values, keys) == (list(map(len, old)), 1)
     assert measure(client.put_values, keys, new) == (None, 5)
     assert measure(client.delete_values, keys[:64]) == ([True] * 64, 1)
-    assert measure(client.get_values, keys) == ([None] * 64 + new[64:], 3)
+    assert measure(client.get_values, keys) == ([None] * 64 + new[64:], 2)
 
 
 def test_batch_may_exceed_a_message_and_a_read_may_repeat_keys(connect, start_sidecar):
@@ -122,6 +122,7 @@ def test_read_that_fails_or_is_aborted_holds_no_blocks(connect, start_sidecar, m
         return await acquire(*arguments, **options)
 
     monkeypatch.setattr(Restorer, "acquire", acquire_late)
+    monkeypatch.setattr("kvferry.kvstore.directory.EmbeddedDirectory.may_others_have", lambda *_: True)
     reading = client._get_values(["a"], 0.0, None)
     assert is_waiting.wait(60)
     reading.abort()
