@@ -86,13 +86,13 @@ class PoolPlane:
         device = self._session.find_device(view)[1] if on_device else None
         once = threading.Lock()
         store = device or self._generation.store
-        target = device or pool.holds
+        target = device or pool
         try:
             if not wanted.timeout_seconds >= 0:
                 raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")
             if on_device and device is None:
                 raise ProtocolError("the worker has not exported its device memory", where=WHERE)
-            grant = target.receive(wanted)
+            grant = (device or pool.holds).receive(wanted)
         except KvferryError as refusal:
             on_end(refusal)
             return lambda: None
