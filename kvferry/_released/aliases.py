@@ -131,7 +131,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.attachment.spans": "kvferry.kvstore.daemon.transfers.push_queues",
     "kvferry.kvstore.daemon.bells": "kvferry.kvstore.daemon.transfers.doorbell",
     "kvferry.kvstore.daemon.blocks_service": "kvferry.kvstore.daemon.rpc.blocks",
-    "kvferry.kvstore.daemon.copying": "kvferry.kvstore.daemon.replication.copying",
+    "kvferry.kvstore.daemon.copying": "kvferry.kvstore.daemon.replication.puller",
     "kvferry.kvstore.daemon.data_port": "kvferry.kvstore.daemon.handoff.data_port",
     "kvferry.kvstore.daemon.demand": "kvferry.kvstore.daemon.replication.peers",
     "kvferry.kvstore.daemon.directory_client": "kvferry.kvstore.daemon.membership.directory_client",
@@ -161,6 +161,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.reads": "kvferry.kvstore.daemon.tiers.costs",
     "kvferry.kvstore.daemon.relay": "kvferry.kvstore.daemon.replication.read_server",
     "kvferry.kvstore.daemon.replicas": "kvferry.kvstore.daemon.replication.replicator",
+    "kvferry.kvstore.daemon.replication.copying": "kvferry.kvstore.daemon.replication.puller",
     "kvferry.kvstore.daemon.replication.fetcher": "kvferry.kvstore.daemon.replication.replicator",
     "kvferry.kvstore.daemon.replication.read_counters": "kvferry.kvstore.daemon.tiers.costs",
     "kvferry.kvstore.daemon.replication.relay": "kvferry.kvstore.daemon.replication.read_server",
@@ -556,9 +557,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "kvferry.kvstore.daemon.bells": {"Bells": "kvferry.kvstore.daemon.transfers.doorbell:DoorbellReader"},
     "kvferry.kvstore.daemon.copying": {
-        "lent": "kvferry.kvstore.daemon.replication.copying:lease_prefix",
-        "missing": "kvferry.kvstore.daemon.replication.copying:count_missing",
-        "pool_of": "kvferry.kvstore.daemon.replication.copying:fetch_pool_counts",
+        "pool_of": "kvferry.kvstore.daemon.replication.holders:fetch_pool_counts",
     },
     "kvferry.kvstore.daemon.demand": {
         "Demand": "kvferry.kvstore.daemon.replication.peers:HotPrefixTracker",
@@ -571,7 +570,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "nobody": "kvferry.kvstore.daemon.blocks.slots:ignore_progress",
     },
     "kvferry.kvstore.daemon.lender": {"Lender": "kvferry.kvstore.daemon.replication.read_server:ReadServer"},
-    "kvferry.kvstore.daemon.migration": {"Takeovers": "kvferry.kvstore.daemon.replication.migration:MigrationReceiver"},
+    "kvferry.kvstore.daemon.replication.copying": {
+        "fetch_pool_counts": "kvferry.kvstore.daemon.replication.holders:fetch_pool_counts"
+    },
     "kvferry.kvstore.daemon.links.prober": {
         "ByteCounts": "kvferry.kvstore.daemon.links.port_activity:ByteCounts",
         "read_byte_counts": "kvferry.kvstore.daemon.links.port_activity:read_byte_counts",
@@ -775,7 +776,6 @@ RENAMED_MEMBERS: dict[str, _Members] = {
     },
     "kvferry.kvstore.daemon.transfers.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
     "kvferry.kvstore.daemon.blocks.ledger": {"Quarantines": {"tell": "log_new"}},
-    "kvferry.kvstore.daemon.replication.read_server": {"Relay": {"came": "on_progress"}},
     "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": {"give_up": "cancel"}},
     "kvferry.kvstore.directory.inventory": {"Inventory": {"is_told": "is_reported"}},
     "kvferry.kvstore.holds": {"Block": {"judged": "derive_state"}},
@@ -882,6 +882,8 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
 _POOL_POSITIONS: dict[str, dict[str, int]] = {
     "kvferry.kvstore.daemon.cache.joint_writes": {"JointWrites": 0},
     "kvferry.kvstore.daemon.links.prober": {"Prober": 1},
+    "kvferry.kvstore.daemon.replication.migration": {"Migration": 0},
+    "kvferry.kvstore.daemon.replication.replicator": {"Replicator": 0},
     "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": 0},
     "kvferry.kvstore.daemon.tiers.keeper": {"Keeper": 0},
     "kvferry.kvstore.daemon.tiers.objects": {"ObjectTier": 0},

@@ -11,7 +11,7 @@ import logging
 import mmap
 import secrets
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,7 +30,7 @@ from kvferry.config.common import AUTO_SIZE, is_unset
 from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import RESHARDING_OFFSET, OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
-from kvferry.handoff import DataEndpoint, HandoffReport
+from kvferry.handoff import DataEndpoint, HandoffReport, Ticket
 from kvferry.kvstore.auto_sizes import size_disk, size_store
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
@@ -40,6 +40,7 @@ from kvferry.kvstore.daemon.erasing.memory import FreeMemory
 from kvferry.kvstore.daemon.erasing.service import OrderService
 from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
 from kvferry.kvstore.daemon.identity import PRIMARY, PoolId, Purpose
 from kvferry.kvstore.daemon.links.ahead import connect_ahead
 from kvferry.kvstore.daemon.links.prober import Prober
@@ -143,7 +144,7 @@ class Sidecar:
         self._bucket = open_bucket_floors(config.object_url, self._order, str(address)) if config.object_url else None
         self._stalls = StallWatch(name_list(config.data_from), self._announce)
         self._connector = ConnectorService(
-            self._channels, self._data_port, f"handoffs-{self._incarnation}", config.role, self._stalls
+            self._channels, self._data_port, f"handoffs-{self._incarnation}", config.role, self._stalls, self._serve_pull
         )
         stack.push_async_callback(self._connector.close)
         limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
@@ -453,7 +454,7 @@ class Sidecar:
                 if purpose.caches_kv:
                     self._ordering.add_pool(node.state, node.gate)
             directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())
-            services = PoolServices(node, directory, self._channels, SystemRandom())
+            services = PoolServices(node, directory, self._channels, SystemRandom(), self._connector.send_pull)
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
@@ -535,6 +536,14 @@ class Sidecar:
         if method not in handlers:
             raise ProtocolError(f"the pool {call.route} does not support {method}", why="the engine manages block allocation")
         return handlers[method](request, call)
+
+    def _serve_pull(self, route: str, pull: StorePull, ticket: Ticket | None, on_sent: OnSent) -> Awaitable[PullAnswer]:
+        """Pass a peer's pull to the pool that it has addressed."""
+        name = route if route in self._handlers else self._shared_stores.get(route)
+        for pool_id, pool in self._pools.items():
+            if pool_id.name == name:
+                return pool.services.serve_pull(pull, ticket, on_sent, None if pool_id.purpose.holds_kv else self._is_moving_kv)
+        raise PeerUnavailableError(f"{self._config.node} has no pool {route!r}", why="its rank has not attached")
 
     def _count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
         self._exporter.count_sent(traffic, report, error)

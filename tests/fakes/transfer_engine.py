@@ -87,6 +87,9 @@ class FakeEngine:
     def is_linked(self, target: NodeAddress) -> bool:
         return self.linked
 
+    def try_send(self, *_):
+        return None
+
     def try_open(self, ticket, *arguments):
         return self.open(ticket, *arguments) if self.linked and ticket.target not in self.silent else None
 

@@ -33,6 +33,7 @@ from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import hot_prefixes as demand
 from kvferry.kvstore.daemon.replication import peers as shares_module
 from kvferry.kvstore.daemon.replication.drain import Drain
+from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.transfers import doorbell as bells_module
@@ -62,6 +63,7 @@ from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, Path, Role,
 from kvferry.workers.reference.service import WorkerService
 from kvferry.workers.session import attachment as attachment_module
 from kvferry.workers.session.attachment import Attachment, keep_attached
+from tests.sim.channels import ChannelNet
 from tests.sim.checked_store import CheckedStore, WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import (
@@ -135,7 +137,16 @@ class _Bell(Doorbell):
 class Host:
     """One machine of the cluster with its daemon and its worker, each started again and again as a new process."""
 
-    def __init__(self, place: Place, loop: SimLoop, control: ControlNet, data: DataNet, chance: Random, clock: SimClock) -> None:
+    def __init__(
+        self,
+        place: Place,
+        loop: SimLoop,
+        control: ControlNet,
+        channels: ChannelNet,
+        data: DataNet,
+        chance: Random,
+        clock: SimClock,
+    ) -> None:
         self.place = place
         self.daemon: Process | None = None
         self.worker: Process | None = None
@@ -143,6 +154,7 @@ class Host:
         self.bells: list[DoorbellReader] = []
         self._loop = loop
         self._control = control
+        self._channels = channels
         self._data = data
         self._chance = chance
         self._clock = clock
@@ -209,9 +221,16 @@ class Host:
         )
         node.control = f"{place.name}:control"
         directory = GrpcDirectory(DIRECTORY)
-        services = PoolServices(node, directory, Channels(self._clock, _IDLE_SECONDS), self._chance)
+        channels = Channels(self._clock, _IDLE_SECONDS)
+        port = SimpleNamespace(services={}, advertised=endpoint.tcp)
+        self._channels.listen(process, port)
+        stalls = mock.Mock(**{"find_error.return_value": None})  # It would ask the kernel.
+        connector = ConnectorService(
+            channels, port, address.incarnation, None, stalls, lambda _, *pull: services.serve_pull(*pull)
+        )
+        services = PoolServices(node, directory, channels, self._chance, connector.send_pull)
         drain = Drain(node, services.migration, self._clock)
-        self._control.listen(process, node.control, [services.build_daemon_handlers(drain)])
+        self._control.listen(process, node.control, [services.build_daemon_handlers(drain), connector.inbound_handlers()])
         self._control.listen(process, f"unix:{place.name}/control.sock", [services.build_attachment_handlers()])
         async with asyncio.TaskGroup() as group:
             group.create_task(services.run())
@@ -313,7 +332,7 @@ async def run_router(clock: SimClock, placement: Placement, ready: Callable[[Ref
 
 
 @contextmanager
-def seams(control: ControlNet, hosts: dict[str, Host], chance: Random) -> Iterator[None]:
+def seams(control: ControlNet, channels: ChannelNet, hosts: dict[str, Host], chance: Random) -> Iterator[None]:
     """Put the simulation in the place of what would leave it."""
 
     def attach_memory(socket_dir: FilePath, attached: Attached, timeout: float) -> tuple[Any, Doorbell]:
@@ -322,6 +341,7 @@ def seams(control: ControlNet, hosts: dict[str, Host], chance: Random) -> Iterat
     with ExitStack() as stack:
         for target, name, replacement in (
             (rpc, "connect", control.connect),
+            *channels.list_patches(),
             (attachment_module, "attach_memory", attach_memory),
             (bells_module, "Doorbell", _Bell),
             (store_module, "BlockPool", WatchedPool),

@@ -16,7 +16,7 @@ from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
-from kvferry.kvstore.daemon.replication import copying
+from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.holds import Hold
@@ -147,11 +147,15 @@ def _fifo_expiry() -> Iterator[Patch]:
     yield Deadlines, "first", lambda self: next(iter(self._deadlines.items()), None)  # those of their blocks in the pool too
 
 
-def _lease_not_renewed() -> Iterator[Patch]:
+def _lease_too_short() -> Iterator[Patch]:
     """The blocks that a draining node hands over are let go while they are still read."""
-    yield copying, "_LEASE_SECONDS", 0.01  # a prompt of a few pages is over within the usual ones
+    lease = Holds.lease
+
+    def lease_briefly(self: Holds, owner: OwnerId, keys: Any, seconds: float, *rest: Any, **named: Any) -> Any:
+        return lease(self, owner, keys, 0.01 if owner.endswith("/source") else seconds, *rest, **named)
+
+    yield Holds, "lease", lease_briefly
     yield OutgoingTransfers, "owners", lambda self: ()  # else what is read goes into quarantine, and no harm is done
-    yield Store, "renew", lambda self, owner, seconds: None
 
 
 def _fingerprint_not_checked() -> Iterator[Patch]:
@@ -248,7 +252,7 @@ PLANTED = {
         (_credit_not_asked_for, "bytes are on their way"),
         (_completion_counted_twice, _WRONG_CELLS),
         (_fifo_expiry, _OVERDUE),
-        (_lease_not_renewed, _READ_UNHELD),
+        (_lease_too_short, _READ_UNHELD),
         (_fingerprint_not_checked, _WRONG_CELLS),
         (_layout_not_checked, _WRONG_CELLS),
         (_decoded_before_complete, _WRONG_CELLS),

@@ -25,10 +25,12 @@ from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.fleet.registry import PairState
 from kvferry.types import Role
+from tests.sim.channels import ChannelNet
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import DataNet, Violation
 from tests.sim.faults import NONE, Faults, drawn
-from tests.sim.loop import Life, Process, SimClock, SimLoop, StuckError, current
+from tests.sim.handoff.sockets import SocketLoop
+from tests.sim.loop import Life, Process, SimClock, StuckError, current
 from tests.sim.model import answer, layout
 from tests.sim.nodes import MODEL, Host, Place, run_directory, run_router, seams
 
@@ -112,7 +114,7 @@ def run(plan: Plan, make: Callable[[Plan], World] | None = None) -> Result:
     Violation.found.clear()
     world = (make or World)(plan)
     try:
-        with seams(world.control, world.hosts, world.chance("tokens")), _logged_errors(world):
+        with seams(world.control, world.channels, world.hosts, world.chance("tokens")), _logged_errors(world):
             try:
                 world.loop.run_until_complete(world.live())
             except (Violation, StuckError) as broken:
@@ -133,8 +135,9 @@ class World:
         self.violations: list[str] = []
         self.trace: list[str] = []
         self.answered = self.failed = 0
-        self.loop = SimLoop(self.chance("threads"))
+        self.loop = SocketLoop(self.chance("threads"))
         self.control = ControlNet(self.loop, self.chance("control"), NONE, self.log)
+        self.channels = ChannelNet(self.control)
         self.data = DataNet(self.loop, self.chance("data"), NONE, self.control.latency, self.control.parted, self.control.at)
         self.places = self._drawn_places()
         self.hosts = {place.name: self._host(place) for place in self.places}
@@ -227,7 +230,7 @@ class World:
 
     def _host(self, place: Place) -> Host:
         chance = self.chance(place.name)
-        return Host(place, self.loop, self.control, self.data, chance, self._clock(chance))
+        return Host(place, self.loop, self.control, self.channels, self.data, chance, self._clock(chance))
 
     def _clock(self, chance: Random) -> SimClock:
         skew = self.plan.faults.skew

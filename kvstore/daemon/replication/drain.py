@@ -92,10 +92,13 @@ class Drain:
 
         The engine and each KV pool count the same requests, so this is the maximum of their counts instead of the sum.
         """
-        leases = {migration.lease for migration in self._migrations.values()}
         # Skip the status entries that have a failure ``cause``. They stand for GPU blocks that a failed GPU-to-GPU transfer still
         # holds. Those are freed when the engine exits, so a drain does not wait for them.
-        counts = (sum(each.owner not in leases and not each.cause for each in node.status().holdings) for node in self._pools)
+        counts = []
+        for node in self._pools:
+            migration = self._migrations.get(node)
+            holdings = node.status().holdings
+            counts.append(sum(not (each.cause or (migration and migration.owns(each.owner))) for each in holdings))
         return max(self._num_requests, *counts)
 
     def _report_progress(self) -> DrainProgress:

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
-import grpc.aio
-
-from kvferry.control import FindBlocks
+from kvferry.control import Empty, FindBlocks
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, Replica
 from kvferry.kvstore.directory.anchors import choose_lookup, find_last_anchor
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.types import NodeId
+from kvferry.types import NodeId, PoolCounts
 
 _COUNT_SECONDS = 5.0
 
@@ -43,10 +42,12 @@ async def locate_more(directory: Directory, keys: Sequence[BlockKey], num_stored
     return found + guesses if len(guesses) <= max_guesses else found
 
 
-async def count_held(channel: grpc.aio.Channel, peer: NodeInfo, keys: Sequence[BlockKey], seconds: float) -> int:
-    """Ask a sparse holder how many leading ``keys`` it has in memory or on disk. Raises KvferryError."""
-    num_held = await rpc.call(channel, api.FIND_BLOCKS, FindBlocks(tuple(keys), disk=True), seconds, str(peer.address))
-    return min(num_held, len(keys))
+async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
+    """Return the numbers of total, free and cached blocks in a peer's pool, or zeros if it does not respond."""
+    with suppress(KvferryError):
+        async with rpc.connect(info.control) as channel:
+            return (await rpc.call(channel, api.GET_STATUS, Empty(), _COUNT_SECONDS, str(info.address))).pool
+    return PoolCounts(0, 0, 0, 0)
 
 
 async def find_whole_holders(
@@ -57,11 +58,12 @@ async def find_whole_holders(
     min_length = (find_last_anchor(keys, len(keys)) or 0) + 1
     holders = {each.address.node for each in replicas if each.blocks >= (min_length if each.is_sparse else len(keys))}
     unsure = {each.address for each in replicas if each.address.node in holders and each.blocks < len(keys)}
+    wanted = FindBlocks(tuple(keys), disk=True)
 
     async def check(peer: NodeInfo) -> None:
         async with rpc.connect(peer.control) as channel:
             try:
-                if await count_held(channel, peer, keys, _COUNT_SECONDS) < len(keys):
+                if await rpc.call(channel, api.FIND_BLOCKS, wanted, _COUNT_SECONDS, str(peer.address)) < len(keys):
                     holders.discard(peer.address.node)
             except KvferryError:
                 return  # It could not take a copy either.

@@ -1,28 +1,17 @@
-"""Requests blocks from a peer, and waits for as long as they keep arriving.
+"""Bounds the wait for a pull by its progress.
 
-Reads from one peer queue behind each other, so the progress of any of them counts for all.
+Pulls from one peer queue behind each other, so the progress of any of them counts for all.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from enum import IntEnum
 
-import grpc.aio
-
-from kvferry.control import BlocksRead, ReadBlocks
-from kvferry.errors import DeadlineExceededError, OverloadedError, Stage, Where
-from kvferry.handoff import Grant
-from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.errors import DeadlineExceededError, Stage, Where
 from kvferry.kvstore.daemon.tiers.costs import Backlog
-from kvferry.proto.codec import api, rpc
-from kvferry.types import BlockId
-
-MAX_READ_SECONDS = 500.0
-"""The deadline of a read that keeps making progress. It ends before the sidecar would close its gRPC channel as idle."""
 
 _BASE_SECONDS = 0.5
 # Only whole frames show as progress, and those that a link has in flight may all complete together.
@@ -43,39 +32,24 @@ class Patience(IntEnum):
         return self * (_BASE_SECONDS + nbytes / _SLOWEST_BYTES_PER_SECOND)
 
 
-async def request_blocks(
-    node: CachePool, channel: grpc.aio.Channel, peer: str, wanted: ReadBlocks, seconds: float, patience: Patience
-) -> tuple[BlocksRead, tuple[BlockId, ...]]:
-    """Return a peer's response and the blocks of the ticket, or no blocks if it has sent nothing.
-
-    Raises DeadlineExceededError after ``seconds`` or once the peer makes no progress, and KvferryError if the transfer fails.
-    """
-    grant = wanted.ticket.grant
-    wanted = replace(wanted, idle_seconds=patience.compute_timeout())
-    async with _require_progress(node, peer, grant, patience):
-        response = None
-        while response is None:
-            try:
-                response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, peer)
-            except OverloadedError:  # The peer has sent nothing, so the ticket is still valid.
-                if patience is not Patience.CLIENT:
-                    raise
-                await asyncio.sleep(_POLL_SECONDS)
-        if response.report is None:
-            return response, ()
-        return response, await node.incoming.await_grant(grant.grant, grant.epoch)
-
-
 @asynccontextmanager
-async def _require_progress(node: CachePool, peer: str, grant: Grant, patience: Patience) -> AsyncIterator[None]:
-    """Interrupt this context with DeadlineExceededError once nothing arrives from ``peer``."""
+async def require_progress(
+    peer: str,
+    seconds: float,
+    patience: Patience,
+    backlog: Backlog,
+    num_blocks: int,
+    block_bytes: int,
+    count_missing: Callable[[], int],
+) -> AsyncIterator[None]:
+    """Interrupt this context with DeadlineExceededError after ``seconds``, or once nothing arrives from ``peer``.
+
+    The context waits for ``num_blocks``. The result of ``count_missing`` changes whenever a part of them arrives.
+    """
     loop = asyncio.get_running_loop()
-    store = node.generation.store
-    layout = store.layout
-    nbytes = layout.blocks_for(grant.tokens - grant.cached_tokens) * layout.block_bytes
-    max_unseen_bytes = max(_BYTES_IN_FLIGHT, layout.block_bytes)
-    backlog = node.backlogs.setdefault(peer, Backlog())
-    num_missing = store.count_missing(grant.grant)
+    nbytes = num_blocks * block_bytes
+    max_unseen_bytes = max(_BYTES_IN_FLIGHT, block_bytes)
+    num_missing = count_missing()
     num_arrivals = backlog.num_arrivals
     idle_seconds = 0.0
     timer: asyncio.TimerHandle
@@ -83,7 +57,7 @@ async def _require_progress(node: CachePool, peer: str, grant: Grant, patience: 
     def note_arrivals() -> None:
         nonlocal num_missing
         before = num_missing
-        num_missing = store.count_missing(grant.grant)
+        num_missing = count_missing()
         backlog.num_arrivals += num_missing != before
 
     def poll() -> None:
@@ -94,20 +68,19 @@ async def _require_progress(node: CachePool, peer: str, grant: Grant, patience: 
         num_arrivals = backlog.num_arrivals
         if idle_seconds < patience.compute_timeout(min(backlog.nbytes, max_unseen_bytes)):
             timer = loop.call_later(_POLL_SECONDS, poll)
-        else:
+        elif not timeout.expired():
             timeout.reschedule(loop.time())
 
     timer = loop.call_later(_POLL_SECONDS, poll)
     backlog.nbytes += nbytes
     try:
-        async with asyncio.timeout(None) as timeout:
+        async with asyncio.timeout(seconds) as timeout:
             yield
         note_arrivals()
     except TimeoutError:
         where = Where(stage=Stage.HANDOFF, peer=peer)
-        raise DeadlineExceededError(
-            "the read has stalled", where=where, why=f"nothing arrived for {idle_seconds:.1f} s"
-        ) from None
+        why = f"nothing arrived for {idle_seconds:.1f} s" if idle_seconds else f"it took over {seconds:.1f} s"
+        raise DeadlineExceededError("the read has stalled", where=where, why=why) from None
     finally:
         timer.cancel()
         backlog.nbytes -= nbytes

@@ -1,25 +1,29 @@
-"""Serves other sidecars' reads of cached blocks, by writing them into the memory that the reader has reserved."""
+"""The source's half of a pull: it leases the cached blocks, and writes them into the memory that the reader has reserved."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import chain, count
 
-from kvferry.control import BlocksRead, ReadBlocks
+from kvferry.clock import Clock
 from kvferry.errors import LayoutMismatchError, OverloadedError, Stage, Where
-from kvferry.handoff import HandoffReport
+from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.replication.copying import lease_prefix
+from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.holds import Holds
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.peers import same_blocks
-from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.replication.replicator import Replicator
-from kvferry.kvstore.daemon.tiers.costs import Cost
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS, Cost
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.value_batches import FindValues
+from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
+from kvferry.kvstore.pool import prompts
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import OwnerId
 
@@ -34,181 +38,216 @@ _BUSY_TRANSFERS = 3
 _DISK_SHARE = 0.5
 
 
-class ReadServer:
-    """Serves the ReadBlocks RPC, with which peers read cached blocks.
+@dataclass(slots=True)
+class _Send:
+    """A pull whose ``keys`` are to be written to ``ticket`` by ``deadline``."""
 
-    Reads for waiting requests are reported to ``replicas``, which copies hot prefixes to more nodes.
+    pull: StorePull
+    keys: Sequence[BlockKey]
+    ticket: Ticket
+    generation: PoolGeneration
+    deadline: float
+    on_sent: Callable[[HandoffReport], None]
+
+    @property
+    def traffic(self) -> TrafficClass:
+        return TrafficClass.BACKGROUND if self.pull.is_background else TrafficClass.STORE
+
+
+@dataclass(eq=False, kw_only=True)
+class ReadServer:
+    """Serves other sidecars' pulls from one pool. Event loop only.
+
+    Reads for waiting requests are reported to ``replicator``, which copies hot prefixes to more nodes.
 
     Blocks are restored from ``disk`` if that is faster than the reader's prefill. Only one remote read uses the disk at a time,
     which bounds the delay for the local worker.
     """
 
-    def __init__(self, node: CachePool, replicas: Replicator, disk: DiskTier | None = None) -> None:
-        self._node = node
-        self._replicas = replicas
-        self._disk = disk
+    replicator: Replicator
+    state: PoolState
+    clock: Clock
+    holds: Holds
+    gate: Gate
+    pending_writes: PendingWrites
+    pushes: OutgoingTransfers
+    disk: DiskTier | None
+
+    def __post_init__(self) -> None:
         self._disk_lock = asyncio.Lock()
         self._disk_cost = Cost()
         self._relayed = 0  # The number of blocks reserved for disk restores on behalf of peers.
         self._num_in_flight = 0
         self._numbers = count(1)
 
-    async def find_values(self, request: FindValues) -> tuple[BlockKey, ...]:
-        """Return the keys of the requested values that :meth:`lend` would send from memory."""
-        heads = list(filter(self._node.gate.may_lend, request.heads))
-        found = self._node.gate.find_values(heads, request.namespace, request.max_blocks)
-        keys = tuple(chain.from_iterable(found.whole))
-        return keys if len(keys) <= request.max_blocks else ()
+    async def serve(self, pull: StorePull, ticket: Ticket | None, on_sent: OnSent = lambda answer: None) -> PullAnswer:
+        """Say what the pool has of a pull's blocks, and send them if they fill ``ticket``.
 
-    async def lend(self, request: ReadBlocks, seconds: float) -> BlocksRead:
-        """Send the requested blocks if all of them are cached.
+        If they are sent, ``on_sent`` gets the answer first, on the thread that sees the transfer end.
 
         Raises:
             LayoutMismatchError: The reader holds a different shard of the model.
             OverloadedError: Too many reads are in flight.
             KvferryError: The transfer failed.
         """
-        pool = self._node.last_generation
-        where = Where(stage=Stage.PREFILL, peer=str(self._node.address))
-        if not same_blocks(request.ticket.layout, pool.store.layout):
-            raise LayoutMismatchError("cannot serve the read", where=where, why="this node caches a different shard of the model")
-        if self._num_in_flight >= _MAX_READS:
-            raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
-        gate = self._node.gate
-        if request.heads:
-            found = gate.find_values(request.heads, request.namespace, len(request.keys))
-            if len(found.whole) < len(request.heads) or not all(map(gate.may_lend, request.heads)):
-                return BlocksRead(0, None)
-        disk = None if request.heads else self._disk
-        owner = OwnerId(f"{request.ticket.grant.request}/source")
-        pushes = self._node.pushes
-        deadline = pushes.clock.now() + min(seconds, MAX_READ_SECONDS if request.idle_seconds > 0 else _MAX_READ_SECONDS)
-        busy = pushes.num_in_flight >= _BUSY_TRANSFERS
+        if not pull.heads:
+            await self.pending_writes.wait_for(pull.keys)
+        generation = self.state.last_generation
+        chosen = () if pull.keys else self._choose_values(pull)
+        if ticket is None:
+            return PullAnswer(self._count_held(pull.keys), chosen)
+        self._require_servable(ticket, generation.store)
+        num_wanted = generation.store.layout.blocks_for(ticket.grant.tokens)
+        if not pull.keys and (not chosen or len(chosen) != num_wanted):
+            return PullAnswer(0, chosen)
+        if pull.keys and pull.heads and not self._may_lend_all(pull):
+            return PullAnswer()
+        keys = chosen or pull.keys[: max(1, num_wanted)]
+        num_found = len(keys) + self._count_held(pull.keys[len(keys) :])
+        seconds = min(pull.seconds, MAX_READ_SECONDS if pull.idle_seconds > 0 else _MAX_READ_SECONDS)
+        deadline = self.clock.now() + seconds
+        send = _Send(pull, keys, ticket, generation, deadline, lambda report: on_sent(PullAnswer(num_found, chosen, report)))
+        is_busy = self.pushes.num_in_flight >= _BUSY_TRANSFERS
         self._num_in_flight += 1
         try:
-            report = None if disk is None else await self._send_from_disk(disk, pool, request, deadline)
-            if report is None:
-                with lease_prefix(self._node, owner, request.keys, request.namespace) as stored:
-                    if stored < len(request.keys):
-                        return BlocksRead(stored, None)
-                    left = max(0.0, deadline - pushes.clock.now())
-                    report = await pushes.copy(pool, owner, request.ticket, left, _traffic(request))
+            num_stored, report = await self._send(send, None if pull.heads else self.disk)
         finally:
             self._num_in_flight -= 1
-        if not request.background and not request.heads:
-            self._replicas.was_read(request, busy=busy)
-        return BlocksRead(len(request.keys), report)
+        if report is None:
+            return PullAnswer(num_stored)
+        if not pull.is_background and not pull.heads:
+            self.replicator.note_read(ticket, keys, is_busy=is_busy)
+        return PullAnswer(num_found, chosen, report)
 
-    async def _send_from_disk(
-        self, disk: DiskTier, pool: PoolGeneration, request: ReadBlocks, deadline: float
-    ) -> HandoffReport | None:
-        """Serve a peer's read of blocks that are not all in memory, by sending them as they are loaded from disk.
+    def _require_servable(self, ticket: Ticket, store: Store) -> None:
+        if not same_blocks(ticket.layout, store.layout):
+            why = "this node caches a different shard of the model"
+            raise LayoutMismatchError("cannot serve the read", where=self._locate(), why=why)
+        if self._num_in_flight >= _MAX_READS:
+            what = f"{_MAX_READS} remote reads are already in flight"
+            raise OverloadedError(what, where=self._locate(), hint="Use another replica.")
 
-        Returns the transfer's report, or None if all blocks were in memory or some could not be loaded in time. It also returns
-        None if no worker is attached to the pool, or if the engine allocates the pool's blocks itself, so that none is safe to
-        load into.
+    def _locate(self) -> Where:
+        return Where(stage=Stage.PREFILL, peer=str(self.state.address))
+
+    def _choose_values(self, pull: StorePull) -> tuple[BlockKey, ...]:
+        """Return the keys of the first requested values that may be sent from memory."""
+        heads = list(filter(self.gate.may_lend, pull.heads))
+        found = self.gate.find_values(heads, pull.namespace, pull.max_blocks)
+        keys = tuple(chain.from_iterable(found.whole))
+        return keys if len(keys) <= pull.max_blocks else ()
+
+    def _may_lend_all(self, pull: StorePull) -> bool:
+        found = self.gate.find_values(pull.heads, pull.namespace, len(pull.keys))
+        return len(found.whole) == len(pull.heads) and all(map(self.gate.may_lend, pull.heads))
+
+    def _count_held(self, keys: Sequence[BlockKey]) -> int:
+        """Return how many leading ``keys`` are in memory or on disk."""
+        found = self.gate.probe(keys) if keys else []
+        return found.index(False) if False in found else len(found)
+
+    async def _send(self, send: _Send, disk: DiskTier | None) -> tuple[int, HandoffReport | None]:
+        """Send the blocks if the pool has all of them. Return how many leading ones it has, and the transfer's report."""
+        owner = OwnerId(f"{send.ticket.grant.request}/source")
+        with self._lease(owner, send) as num_stored:
+            if num_stored == len(send.keys):
+                return num_stored, await self._copy(owner, send)
+            if disk is None or not self._pays_to_read_disk(send):
+                return num_stored, None
+            if (report := await self._send_from_disk(disk, send, num_stored)) is not None:
+                return len(send.keys), report
+        return await self._send(send, None)
+
+    async def _copy(self, owner: OwnerId, send: _Send, written: asyncio.Queue[int] | None = None) -> HandoffReport:
+        seconds = max(0.0, send.deadline - self.clock.now())
+        return await self.pushes.copy(send.generation, owner, send.ticket, seconds, send.traffic, written, send.on_sent)
+
+    @contextlib.contextmanager
+    def _lease(self, owner: OwnerId, send: _Send) -> Iterator[int]:
+        """Lease the cached prefix of the requested blocks until their deadline, unless it may be stale. Yield its length.
+
+        If this process stalls, the lease may expire during the transfer. That is safe, because the pool does not reuse an expired
+        lease's blocks until the transfer has ended.
         """
-        keys = request.keys
-        saved = request.saved_seconds
-        clock = self._node.clock
-        store = pool.store
-        name = f"lent-{next(self._numbers)}"
-        with lease_prefix(self._node, OwnerId(f"{name}/source"), keys) as stored:
-            if stored == len(keys) or self._node.describe().worker is None:
-                return None
-            if saved is not None and (saved <= 0 or not self._disk_cost.pays(saved)):
-                return None
-            taken = 0
-            left = deadline - clock.now()
-            relay = Relay(self._node, pool, OwnerId(f"{name}/restoring"), request, left, _traffic(request))
-            loop = asyncio.get_running_loop()
-            disk_deadline = loop.time() + left * _DISK_SHARE
-            idle_seconds = _DISK_SHARE * (min(left, request.idle_seconds) if request.idle_seconds > 0 else left)
+        keys = send.keys
+        namespace = send.pull.namespace
+        store = send.generation.store
+        if store is not self.state.store_or_none or not self.gate.clear(keys, namespace) or not self.gate.may_lend(keys[0]):
+            yield 0
+            return
+        seconds = max(0.0, send.deadline - self.clock.now())
+        num_leased = len(self.holds.lease(owner, keys, seconds, namespace))
+        try:
+            yield num_leased
+        finally:
+            # If the keys start in the middle of a prefix, release the earlier blocks last. The eviction policy then sees them as
+            # more recently used, and does not evict them before the later blocks, which are useless without them.
+            earlier = OwnerId(f"earlier-{next(self._numbers)}")
+            ancestors = store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
+            if ancestors:
+                store.lease(earlier, ancestors, seconds, namespace)
+            self.pushes.release(owner, send.generation)
+            if ancestors:
+                store.release(earlier)
 
-            def on_progress(num_held: int, num_ready: int) -> None:
-                relay.on_progress(num_held, num_ready)
-                if relay.is_sending and not timeout.expired():
-                    timeout.reschedule(min(disk_deadline, loop.time() + idle_seconds))
+    def _pays_to_read_disk(self, send: _Send) -> bool:
+        """Return whether the disk is fast enough for the reader, and the sidecar may allocate blocks to load into."""
+        saved = send.pull.saved_seconds
+        if not self.state.serves(send.generation.store):
+            return False
+        return saved is None or (saved > 0 and self._disk_cost.pays(saved))
 
-            try:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(idle_seconds) as timeout, self._disk_lock:
-                        taken = min(self._room(store), len(keys) - stored)
-                        if not taken:
-                            return None
-                        self._relayed += taken
-                        started = clock.now()
-                        wanted = keys[: stored + taken]
-                        try:
-                            await disk.bring_for(relay.owner, wanted, stored, on_progress, request.namespace)
-                        finally:
-                            num_restored = sum(block is not None for block in store.find(wanted[stored:]))
-                            if num_restored or clock.now() >= started + idle_seconds:
-                                self._disk_cost.took(max(1, num_restored), clock.now() - started)
-                return await relay.sent()
-            finally:
-                self._relayed -= taken
-                await relay.close()
+    async def _send_from_disk(self, disk: DiskTier, send: _Send, num_stored: int) -> HandoffReport | None:
+        """Send the blocks after the first ``num_stored`` as they are loaded from disk, and return the transfer's report.
 
-    def _room(self, store: Store) -> int:
+        Return None if some could not be loaded in time.
+        """
+        keys = send.keys
+        store = send.generation.store
+        owner = OwnerId(f"lent-{next(self._numbers)}/restoring")
+        loop = asyncio.get_running_loop()
+        seconds = send.deadline - self.clock.now()
+        disk_deadline = loop.time() + seconds * _DISK_SHARE
+        idle_seconds = _DISK_SHARE * (min(seconds, send.pull.idle_seconds) if send.pull.idle_seconds > 0 else seconds)
+        written = asyncio.Queue[int]()
+        sending: asyncio.Task[HandoffReport] | None = None
+        num_ready = 0
+        num_taken = 0
+
+        def forward(num_held: int, num_loaded: int) -> None:
+            """Send the blocks that have been loaded so far, once all requested blocks have memory."""
+            nonlocal sending, num_ready
+            if not num_loaded or self.gate.may_lend(keys[0]):
+                if sending is None and num_held == len(keys) and self.state.store_or_none is store:
+                    sending = asyncio.create_task(self._copy(owner, send, written))
+                num_ready = num_loaded
+                written.put_nowait(num_loaded * store.layout.block_tokens)
+            if sending is not None and not timeout.expired():
+                timeout.reschedule(min(disk_deadline, loop.time() + idle_seconds))
+
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(idle_seconds) as timeout, self._disk_lock:
+                    num_taken = min(self._count_room(store), len(keys) - num_stored)
+                    if not num_taken:
+                        return None
+                    self._relayed += num_taken
+                    started = self.clock.now()
+                    wanted = keys[: num_stored + num_taken]
+                    try:
+                        await disk.bring_for(owner, wanted, num_stored, forward, send.pull.namespace)
+                    finally:
+                        num_restored = sum(block is not None for block in store.find(wanted[num_stored:]))
+                        if num_restored or self.clock.now() >= started + idle_seconds:
+                            self._disk_cost.took(max(1, num_restored), self.clock.now() - started)
+            return await sending if sending is not None and num_ready == len(keys) else None
+        finally:
+            self._relayed -= num_taken
+            self.pushes.release(owner, send.generation)
+            if sending is not None:
+                sending.cancel()
+                await asyncio.gather(sending, return_exceptions=True)
+
+    def _count_room(self, store: Store) -> int:
         """Return how many blocks a disk restore for a peer may use. Half of the available blocks are left to local requests."""
         return max(0, (store.available + self._relayed) // 2 - self._relayed)
-
-
-class Relay:
-    """Sends a peer the blocks that it has requested, starting before all of them have been read from disk.
-
-    ``owner`` is the ID under which the blocks are reserved in the local pool. ``seconds`` is the transfer's timeout.
-    """
-
-    def __init__(
-        self, node: CachePool, pool: PoolGeneration, owner: OwnerId, request: ReadBlocks, seconds: float, traffic: TrafficClass
-    ) -> None:
-        self._node = node
-        self._pool = pool
-        self.owner = owner
-        self._num_blocks = len(request.keys)
-        self._first_key = request.keys[0]
-        self._num_ready = 0
-        self._written = asyncio.Queue[int]()
-        self._send = partial(node.pushes.copy, pool, owner, request.ticket, seconds, traffic, self._written)
-        self._sending: asyncio.Task[HandoffReport] | None = None
-
-    @property
-    def is_sending(self) -> bool:
-        return self._sending is not None
-
-    def on_progress(self, held: int, there: int) -> None:
-        """Forward to the peer the blocks that have been read from disk so far.
-
-        Args:
-            held: How many of the requested blocks have host memory allocated. Sending starts only once all of them do.
-            there: How many leading blocks are ready to send.
-        """
-        if there and not self._node.gate.may_lend(self._first_key):
-            return
-        if self._sending is None and held == self._num_blocks and self._node.store_or_none is self._pool.store:
-            self._sending = asyncio.create_task(self._send())
-        self._num_ready = there
-        self._written.put_nowait(there * self._pool.store.layout.block_tokens)
-
-    async def sent(self) -> HandoffReport | None:
-        """Wait until the blocks have been sent to the peer, and return the transfer's report.
-
-        Return None at once if not all of the requested blocks could be read from disk.
-        """
-        if self._sending is None or self._num_ready < self._num_blocks:
-            return None
-        return await self._sending
-
-    async def close(self) -> None:
-        """Abort any unfinished transfer and release the blocks."""
-        if self._sending is not None:
-            self._sending.cancel()
-        self._node.pushes.release(self.owner, self._pool)
-        if self._sending is not None:
-            await asyncio.gather(self._sending, return_exceptions=True)
-
-
-def _traffic(request: ReadBlocks) -> TrafficClass:
-    return TrafficClass.BACKGROUND if request.background else TrafficClass.STORE

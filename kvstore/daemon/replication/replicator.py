@@ -1,7 +1,7 @@
 """Replicates cached prefixes to peers, on an operator's request or because they are hot.
 
-The peer fetches a prefix at background priority and in batches, so that neither side pins blocks for long. An interrupted copy
-leaves a shorter prefix, which is still usable.
+The peer is asked to pull the prefix (FetchBlocks). It does so at background priority and in batches, so that neither side pins
+blocks for long. An interrupted copy leaves a shorter prefix, which is still usable.
 
 The peer looks up the source's address in the cluster directory, so an RPC caller cannot make it connect to an arbitrary host.
 """
@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
-from dataclasses import replace
-from itertools import count
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, replace
 from random import Random
 
+from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.supervisor import restarting
-from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks, ReadBlocks
+from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks
 from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
@@ -28,10 +28,13 @@ from kvferry.errors import (
     PeerUnavailableError,
     Where,
 )
+from kvferry.handoff import Ticket
+from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, name_copy, read, receiving
-from kvferry.kvstore.daemon.replication.holders import find_whole_holders
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts, find_whole_holders
 from kvferry.kvstore.daemon.replication.peers import (
     HotPrefix,
     HotPrefixTracker,
@@ -39,9 +42,11 @@ from kvferry.kvstore.daemon.replication.peers import (
     find_replica_targets,
     same_blocks,
 )
-from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
+from kvferry.kvstore.daemon.replication.puller import Puller
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.pool import idle, prompts
+from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.layout import FieldDifference, render_differences
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.proto.codec import api, rpc
@@ -58,26 +63,42 @@ audit = logging.getLogger("kvferry.audit")
 _STEP_BYTES = 64 << 20
 _MAX_CANDIDATES = 8
 _MAX_AT_ONCE = 4
+FETCH = "fetch"
+"""In all releases, the request ID of a pull that FetchBlocks starts begins with this and the reader's incarnation."""
 
 
 class Replicator:
-    """The sending side of replication. Event loop only."""
+    """The sending side of replication. ``on_replica`` is called for each hot prefix that it has copied. Event loop only."""
 
-    def __init__(self, node: CachePool, directory: Directory, random: Random) -> None:
-        self._node = node
+    def __init__(
+        self,
+        directory: Directory,
+        random: Random,
+        *,
+        state: PoolState,
+        clock: Clock,
+        lifecycle: Lifecycle,
+        gate: Gate,
+        on_replica: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._state = state
+        self._clock = clock
+        self._lifecycle = lifecycle
+        self._gate = gate
+        self._on_replica = on_replica
         self._directory = directory
         self._random = random
         self._demand = HotPrefixTracker()
         # One hot prefix can wait for replication. Prefixes that become hot while the queue is full are skipped.
         self._hot: asyncio.Queue[HotPrefix] = asyncio.Queue(1)
 
-    def was_read(self, request: ReadBlocks, *, busy: bool) -> None:
+    def note_read(self, ticket: Ticket, keys: Sequence[BlockKey], *, is_busy: bool) -> None:
         """Record that a peer has read a prefix for a waiting request, and queue the prefix for replication if it became hot."""
-        had = request.ticket.grant.cached_tokens // request.ticket.layout.block_tokens
-        reader = request.ticket.target.node
-        now = self._node.clock.now()
-        hot = self._demand.was_read(reader, request.keys, had, now, busy=busy)
-        if hot is not None and self._node.lifecycle.takes_work and not self._hot.full():
+        had = ticket.grant.cached_tokens // ticket.layout.block_tokens
+        reader = ticket.target.node
+        now = self._clock.now()
+        hot = self._demand.was_read(reader, keys, had, now, busy=is_busy)
+        if hot is not None and self._lifecycle.takes_work and not self._hot.full():
             self._hot.put_nowait(hot)
 
     @restarting("replication")
@@ -97,12 +118,12 @@ class Replicator:
             InvalidRequestError: The prefix or the node is unknown.
             KvferryError: The node is incompatible, or the transfer failed.
         """
-        store = self._node.last_generation.store
-        here = self._node.address.node
+        store = self._state.last_generation.store
+        here = self._state.address.node
         keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
-        namespace, stamp = self._node.gate.describe_chain(keys[0])
+        namespace, stamp = self._gate.describe_chain(keys[0])
         listing = {info.address.node: info for info in await self._directory.nodes()}
         info = listing.get(wanted.node)
         if info is None or wanted.node == here:
@@ -113,34 +134,36 @@ class Replicator:
         if info.worker is not None:
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
-        whole = FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id, stamp)
+        whole = FetchBlocks(self._state.address, keys, False, namespace, wanted.copy_id, stamp)
         async with contextlib.aclosing(self._copy(info, whole)) as steps:
             async for progress in steps:
                 yield progress
 
     async def _replicate(self, hot: HotPrefix) -> None:
-        store = self._node.last_generation.store
+        store = self._state.last_generation.store
         # Replicate the prefix from its first block. ``hot.keys`` has only the blocks that peers read, which may start later.
         keys = store.ask(lambda pool, _: prompts.keys_up_to(pool, hot.keys[-1]))
         if not keys:
             return
-        listing = [info for info in await self._directory.nodes() if info.address != self._node.address]
+        listing = [info for info in await self._directory.nodes() if info.address != self._state.address]
         have = await find_whole_holders(self._directory, keys, listing, _MAX_CANDIDATES)
-        have |= {self._node.address.node, *hot.readers}
+        have |= {self._state.address.node, *hot.readers}
         found = find_replica_targets(store.layout, store.fingerprint, listing, have)
         sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
         info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
         if info is None:
             return
-        namespace, stamp = self._node.gate.describe_chain(keys[0])
-        async for _ in self._copy(info, FetchBlocks(self._node.address, keys, spare_only=True, namespace=namespace, stamp=stamp)):
+        namespace, stamp = self._gate.describe_chain(keys[0])
+        async for _ in self._copy(
+            info, FetchBlocks(self._state.address, keys, spare_only=True, namespace=namespace, stamp=stamp)
+        ):
             pass
-        self._node.replicas += 1
+        self._on_replica()
         shown = logs.shown(prefix=keys[-1].hex()[:12], blocks=len(keys), to=info.address, readers=len(hot.readers))
         log.info("replicated a hot prefix: %s", shown)
 
     async def _copy(self, info: NodeInfo, whole: FetchBlocks) -> AsyncGenerator[CopyProgress, None]:
-        step = max(1, _STEP_BYTES // self._node.last_generation.store.layout.block_bytes)
+        step = max(1, _STEP_BYTES // self._state.last_generation.store.layout.block_bytes)
         copied = 0
         keys = whole.keys
         async with rpc.connect(info.control) as channel:
@@ -150,14 +173,19 @@ class Replicator:
                 yield CopyProgress(end, len(keys), copied)
 
 
+@dataclass(eq=False, kw_only=True)
 class Fetcher:
-    """The receiving side of replication, which serves FetchBlocks. Event loop only."""
+    """Serves FetchBlocks, with which a peer asks this pool to pull a replica or to take over a prefix. Event loop only."""
 
-    def __init__(self, node: CachePool, directory: Directory) -> None:
-        self._node = node
-        self._directory = directory
-        self._numbers = count(1)
+    puller: Puller
+    directory: Directory
+    state: PoolState
+    gate: Gate
+    links: KeyLinks
+
+    def __post_init__(self) -> None:
         self._num_in_flight = 0
+        self._source: NodeInfo | None = None  # The latest source. A drain sends thousands of requests in a row.
 
     async def fetch(self, request: FetchBlocks, seconds: float) -> int:
         """Fetch and cache the requested blocks, and return how many were missing.
@@ -167,7 +195,7 @@ class Fetcher:
             OverloadedError: Too many fetches are in flight.
             PeerUnavailableError: The source is not listed, or has evicted some of the blocks.
         """
-        where = Where(peer=str(self._node.address))
+        where = Where(peer=str(self.state.address))
         if self._num_in_flight >= _MAX_AT_ONCE:
             raise OverloadedError(f"{_MAX_AT_ONCE} fetches are already in flight", where=where, hint="Retry later.")
         self._num_in_flight += 1
@@ -176,46 +204,53 @@ class Fetcher:
         finally:
             self._num_in_flight -= 1
 
+    async def find_source(
+        self, address: NodeAddress, is_acceptable: Callable[[NodeInfo], bool] = lambda info: True
+    ) -> NodeInfo | None:
+        """Return the directory's entry for ``address``, if it has an acceptable one."""
+        source = self._source
+        if source is None or source.address != address or not is_acceptable(source):
+            source = next((info for info in await self.directory.nodes() if info.address == address), None)
+            self._source = source
+        return source if source is not None and is_acceptable(source) else None
+
+    async def admit(
+        self, source: NodeInfo, keys: Sequence[BlockKey], stamp: int, namespace: Namespace
+    ) -> tuple[Sequence[BlockKey], bool]:
+        """Return which of the blocks that ``source`` offers to accept, and whether it knows of all deletions."""
+        await self.gate.require_source(source, namespace)
+        accepted = await self.gate.select_offered(keys, stamp, namespace)
+        return accepted, await self.gate.require_source(source, namespace)  # An erase may have begun meanwhile.
+
     async def _fetch(self, request: FetchBlocks, seconds: float) -> int:
-        node = self._node
-        keys = request.keys
-        source = next((info for info in await self._directory.nodes() if info.address == request.source), None)
+        source = await self.find_source(request.source)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")
-        await node.gate.require_source(source, request.namespace)
-        if len(await node.gate.select_offered(keys, request.stamp, request.namespace)) < len(keys):
+        keys, is_current = await self.admit(source, request.keys, request.stamp, request.namespace)
+        if len(keys) < len(request.keys):
             return 0
-        is_current = await node.gate.require_source(source, request.namespace)  # An erase may have begun meanwhile.
         if request.spare_only:
             self._make_room(request)
-        name = name_copy("fetch", node, next(self._numbers))
         if request.copy_id:
-            node.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
-        with receiving(node, name, keys, seconds, request.namespace, is_source_current=is_current) as ticket:
-            num_missing = count_missing(node, ticket)
-            if not num_missing:
-                return 0
-            async with rpc.connect(source.control) as channel:
-                response = await read(node, channel, source.address, ReadBlocks(ticket, keys, background=True), seconds)
-            if response.report is None:
-                raise PeerUnavailableError(
-                    f"{source.address} has evicted the blocks", why=f"only {response.stored} of {len(keys)} are still cached"
-                )
-            return num_missing
+            self.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
+        num_copied = await self.puller.copy(FETCH, source.control, keys, seconds, request.namespace, is_source_current=is_current)
+        if num_copied is None:
+            raise PeerUnavailableError(f"{source.address} has evicted the blocks", why=f"not all {len(keys)} are still cached")
+        return num_copied
 
     def _make_room(self, request: FetchBlocks) -> None:
         """Evict idle blocks until the request fits.
 
         The caller must allocate the blocks without awaiting first, or another task could take the room.
         """
-        store = self._node.generation.store
+        store = self.state.generation.store
         found = store.find(request.keys)
         num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
         counts = store.counts()
         more = num_missing - (counts.free - counts.cached)
         if more > 0 and not store.ask(lambda pool, now: idle.evict_idle(pool, more, request.keys, now)):
             raise OutOfBlocksError(
-                f"{self._node.address} has no spare capacity",
+                f"{self.state.address} has no spare capacity",
                 why=f"{num_missing} blocks are needed, {counts.free - counts.cached} are empty, and too few others are idle",
             )
 

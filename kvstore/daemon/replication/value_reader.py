@@ -1,4 +1,8 @@
-"""Reads a batch of values from peers' memory, with one directory lookup, and with two calls and one transfer for each peer.
+"""Reads a batch of values from a peer's memory, with one directory lookup and one transfer.
+
+The reader must reserve blocks before the source can send, but only the source knows the values' sizes. Most clients store values
+of one size. So once two batches have had such values, the reader reserves blocks for that size, and needs one round trip.
+Otherwise, or if its guess is wrong, the source's first answer only lists the keys, and a second pull brings them.
 
 The restorer reads what this leaves out, one value at a time: values on a disk, stale copies, and those of older peers.
 """
@@ -6,23 +10,25 @@ The restorer reads what this leaves out, one value at a time: values on a disk, 
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Sequence
-from itertools import chain, count, pairwise
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import chain
 
+from msgspec.structs import replace
+
+from kvferry.clock import Clock
 from kvferry.common.logs import shown
-from kvferry.control import OpenGrant, ReadBlocks
-from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
-from kvferry.handoff import Ticket
-from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.replication.copying import name_copy
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, ProtocolError
+from kvferry.keys import KEY_BYTES, BlockKey, Namespace
+from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, StorePull
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
-from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS, Patience, request_blocks
-from kvferry.kvstore.value_batches import FindValues
+from kvferry.kvstore.daemon.replication.progress import Patience
+from kvferry.kvstore.daemon.replication.puller import Puller
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS, ReadCounters
 from kvferry.node import NodeInfo
-from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
-from kvferry.types import decode_owner
 
 log = logging.getLogger(__name__)
 
@@ -31,18 +37,24 @@ log = logging.getLogger(__name__)
 _MAX_BYTES = 64 << 20
 
 
+@dataclass(eq=False, kw_only=True)
 class ValueReader:
     """Fills a pool's misses of values from its peers. Event loop only."""
 
-    def __init__(self, node: CachePool, peers: PeerReader, channels: Channels) -> None:
-        self._node = node
-        self._peers = peers
-        self._channels = channels
-        self._numbers = count(1)
+    peers: PeerReader
+    puller: Puller
+    state: PoolState
+    clock: Clock
+    gate: Gate
+    reads: ReadCounters
+
+    def __post_init__(self) -> None:
+        # The number of blocks for each value in the last two batches, or 0 if that was not a whole number.
+        self._sizes = 0, 0
 
     async def bring(self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> list[BlockKey]:
         """Cache up to ``max_blocks`` of values from the peer that has the most of them. Return the heads that no peer has."""
-        holders = await self._peers.find_holders(heads)
+        holders = await self.peers.find_holders(heads)
         if holders is None:
             return []
         if holders:
@@ -50,50 +62,45 @@ class ValueReader:
             try:
                 await self._read(peer, held, namespace, max_blocks)
             except DeadlineExceededError as error:
-                self._peers.note_timeout(peer, held, error)
+                self.peers.note_timeout(peer, held, error)
             except KvferryError as error:
                 if isinstance(error, PeerUnavailableError):
-                    self._node.reads.failed(error.reason)
+                    self.reads.failed(error.reason)
                 # The restorer tries next, and decides whether the peer has failed.
                 log.debug("cannot read a batch of values: %s", shown(peer=peer.address, error=error))
         listed = set(chain.from_iterable(held for _, held in holders))
         return [head for head in heads if head not in listed]
 
     async def _read(self, peer: NodeInfo, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> None:
-        node = self._node
-        store = node.generation.store
-        layout = store.layout
-        is_current = await node.gate.require_source(peer, namespace)
-        wanted = FindValues(tuple(heads), namespace, min(max_blocks, _MAX_BYTES // layout.block_bytes))
-        channel = self._channels.to(peer.control)
-        keys = await rpc.call(channel, api.FIND_VALUES, wanted, Patience.CLIENT.compute_timeout(), str(peer.address))
-        chains = _split_chains(keys, set(heads))
-        if not chains or not node.serves(store):
+        store = self.state.generation.store
+        is_current = await self.gate.require_source(peer, namespace)
+        max_blocks = min(max_blocks, _MAX_BYTES // store.layout.block_bytes)
+        idle_seconds = Patience.CLIENT.compute_timeout()
+        pull = StorePull(MAX_READ_SECONDS, (), namespace, tuple(heads), max_blocks, idle_seconds=idle_seconds)
+        size = self._sizes[0]
+        if size == self._sizes[1] and 0 < size <= max_blocks:
+            answer = await self._pull(peer, pull, min(len(heads), max_blocks // size) * size, is_current=is_current)
+        else:
+            answer = await self.puller.ask(peer.control, pull, Patience.CLIENT)
+        found = tuple(filter(set(heads).__contains__, answer.keys))
+        if not found:
             return
-        request = name_copy("values", node, next(self._numbers))
-        owner = decode_owner(request)
-        seconds = MAX_READ_SECONDS
-        grant = node.open_grant(OpenGrant(request, len(keys) * layout.block_tokens, (), seconds, namespace), counts=False)
-        try:
-            ticket = Ticket(grant, node.address, node.endpoint, layout, store.fingerprint)
-            reading = ReadBlocks(ticket, keys, namespace=namespace, heads=tuple(keys[start] for start in chains))
-            response, blocks = await request_blocks(node, channel, str(peer.address), reading, seconds, Patience.CLIENT)
-            if response.report is None:
-                return
-            node.reads.complete(response.report.path, len(blocks))
-            # A put or another read may have stored some of the values meanwhile.
-            stored = {key for key, block in zip(keys, store.find(keys), strict=True) if block is not None}
-            chains = {start: each for start, each in chains.items() if stored.isdisjoint(each)}
-            arrived = [keys[start] for start in chains]
-            store.ask(lambda pool, _: pool.count_value_misses(arrived))
-            store.seal_chains(owner, chains)
-            store.copied_at.put(blocks, node.clock.now())
-        finally:
-            store.release(owner, wanted=True)
-        node.gate.check_arrivals(arrived, namespace, is_source_current=is_current)
+        size, remainder = divmod(len(answer.keys), len(found))
+        self._sizes = self._sizes[1], 0 if remainder else size
+        if answer.report is None and len(answer.keys) <= max_blocks and self.state.serves(store):
+            await self._pull(peer, replace(pull, keys=answer.keys, heads=found), len(answer.keys), is_current=is_current)
 
-
-def _split_chains(keys: Sequence[BlockKey], heads: Container[BlockKey]) -> dict[int, Sequence[BlockKey]]:
-    """Return the keys of each value, by the index of its head in ``keys``."""
-    starts = [index for index, key in enumerate(keys) if key in heads]
-    return {start: keys[start:end] for start, end in pairwise((*starts, len(keys)))}
+    async def _pull(self, peer: NodeInfo, pull: StorePull, num_blocks: int, *, is_current: bool) -> PullAnswer:
+        """Cache the values of ``pull`` if those that the peer has take exactly ``num_blocks``."""
+        name = self.puller.name("values")
+        reservation = self.puller.reserve(
+            name, (), pull.seconds, pull.namespace, is_source_current=is_current, num_blocks=num_blocks
+        )
+        with closing(reservation):
+            answer = await self.puller.fill(reservation, peer.control, pull, Patience.CLIENT)
+            if answer.report is not None:
+                keys = pull.keys or answer.keys
+                if len(keys) != num_blocks or set(map(len, keys)) != {KEY_BYTES}:
+                    raise ProtocolError(f"{peer.address} has sent invalid keys", why=f"{num_blocks} block keys were expected")
+                reservation.seal_values(keys, set(pull.heads), self.clock.now())
+        return answer

@@ -9,7 +9,8 @@ from functools import partial
 from random import Random
 from typing import cast
 
-from kvferry.control import CopyProgress, CopyPrompt, Empty, Lease, OpenGrant, Prefetch, ReadBlocks
+from kvferry._released.pull_handlers import ReleasedPulls
+from kvferry.control import CopyProgress, CopyPrompt, Empty, Lease, OpenGrant, Prefetch
 from kvferry.errors import InvalidRequestError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
@@ -25,14 +26,14 @@ from kvferry.kvstore.daemon.cache.value_reads import ValueReads
 from kvferry.kvstore.daemon.cache.value_writes import ValueWrites
 from kvferry.kvstore.daemon.cache.writes import Writes
 from kvferry.kvstore.daemon.membership.announcer import Reporter
-from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
-from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
+from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
-from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
+from kvferry.kvstore.daemon.replication.puller import Puller, SendPull
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
@@ -40,7 +41,7 @@ from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.framed import Shortcut
-from kvferry.types import OwnerId, RequestId, request_of
+from kvferry.types import OwnerId
 
 __all__ = ["CacheServices"]
 
@@ -48,14 +49,48 @@ __all__ = ["CacheServices"]
 class CacheServices:
     """The handlers and background tasks that only a cache pool has: allocation, restores, replication and migration."""
 
-    def __init__(self, node: CachePool, directory: Directory, channels: Channels, random: Random) -> None:
+    def __init__(
+        self, node: CachePool, directory: Directory, channels: Channels, random: Random, send_pull: SendPull | None = None
+    ) -> None:
         self._node = node
-        self._channels = channels
         self.members = Members(node, self._release)
         self._joint_writes = JointWrites(self._release, state=node.state, pending_writes=node.pending_writes)
-        self.migration = Migration(node, directory, random)
-        self._replicator = replicator = Replicator(node, directory, random)
-        peers = PeerReader(node, directory, channels, node.clock, random)
+        self.migration = Migration(directory, random, state=node.state, gate=node.gate, describe=node.describe)
+        self._replicator = Replicator(
+            directory,
+            random,
+            state=node.state,
+            clock=node.clock,
+            lifecycle=node.lifecycle,
+            gate=node.gate,
+            on_replica=self._count_replica,
+        )
+        self._puller = puller = Puller(
+            send_pull=send_pull,
+            channels=channels,
+            describe=node.describe,
+            state=node.state,
+            holds=node.holds,
+            gate=node.gate,
+            incoming=node.incoming,
+            lookups=node.lookups,
+            reads=node.reads,
+            backlogs=node.backlogs,
+        )
+        peers = PeerReader(
+            puller=puller,
+            directory=directory,
+            random=random,
+            describe=node.describe,
+            state=node.state,
+            clock=node.clock,
+            lifecycle=node.lifecycle,
+            gate=node.gate,
+            lookups=node.lookups,
+            costs=node.costs,
+            reads=node.reads,
+            stalls=node.stalls,
+        )
         sources: list[Source] = [source for source in (node.disk, peers, node.objects) if source is not None]
         self._restorer = Restorer(
             sources,
@@ -89,6 +124,9 @@ class CacheServices:
             release=self._release,
         )
         value_pool = ValuePool(node.state, self.members, self._release)
+        value_reader = ValueReader(
+            peers=peers, puller=puller, state=node.state, clock=node.clock, gate=node.gate, reads=node.reads
+        )
         value_reads = ValueReads(
             pool=value_pool,
             holds=node.holds,
@@ -99,7 +137,7 @@ class CacheServices:
             disk=node.disk,
             long_reads=self._long_reads,
             restore=partial(leases.lease, retries=False),
-            bring=ValueReader(node, peers, channels).bring,
+            bring=value_reader.bring,
             own_directory=directory if isinstance(directory, EmbeddedDirectory) and node.objects is None else None,
         )
         self._value_writes = value_writes = ValueWrites(
@@ -137,14 +175,20 @@ class CacheServices:
             forget=self.forget,
         )
         evictions = EvictionFeed(get_contents)
-        reads = ReadServer(node, replicator, node.disk)
-        fetcher = Fetcher(node, directory)
-        migrations = MigrationReceiver(node, directory)
+        self.read_server = ReadServer(
+            replicator=self._replicator,
+            state=node.state,
+            clock=node.clock,
+            holds=node.holds,
+            gate=node.gate,
+            pending_writes=node.pending_writes,
+            pushes=node.pushes,
+            disk=node.disk,
+        )
+        fetcher = Fetcher(puller=puller, directory=directory, state=node.state, gate=node.gate, links=node.links)
         self.daemon_handlers: rpc.Handlers = [
             (api.OPEN_GRANT, self._open_grant),
-            (api.TAKE_OVER, lambda request, _: migrations.take(request)),
-            (api.READ_BLOCKS, lambda request, call: reads.lend(request, rpc.get_timeout(call))),
-            (api.FIND_VALUES, lambda request, _: reads.find_values(request)),
+            *ReleasedPulls(node.state, self.read_server, fetcher, puller).list_handlers(),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
             (api.COPY_PROMPT, self._copy_prompt),
             (api.PREFETCH, self._prefetch),
@@ -198,6 +242,9 @@ class CacheServices:
         self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)
 
+    def _count_replica(self) -> None:
+        self._node.replicas += 1
+
     def _release(self, owner: OwnerId) -> None:
         self.forget(owner)
         self._node.pushes.release(owner, self._node.last_generation)
@@ -229,14 +276,9 @@ class CacheServices:
 
     async def _pull(self, request: Lease) -> None:
         """Read the request's missing blocks from the peer that it names, and cache them, if that peer has all of them."""
-        node = self._node
-        seconds = MAX_READ_SECONDS
-        name = RequestId(f"pull-{request_of(request.owner)}")
-        with receiving(node, name, request.keys, seconds, request.namespace) as ticket:
-            if count_missing(node, ticket):
-                wanted = ReadBlocks(ticket, request.keys, background=True, namespace=request.namespace)
-                await self._channels.close_idle(())
-                await read(node, self._channels.to(request.source), request.source, wanted, seconds)
+        await self._puller.copy(
+            "pull", request.source, request.keys, MAX_READ_SECONDS, request.namespace, is_source_current=False
+        )
 
 
 async def _acknowledge(work: Awaitable[None]) -> Empty:

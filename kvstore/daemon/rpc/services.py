@@ -9,6 +9,8 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from msgspec import structs
+
 from kvferry.control import (
     Attached,
     Empty,
@@ -21,15 +23,18 @@ from kvferry.errors import (
     CancelledByCallerError,
     KvferryError,
     PeerUnavailableError,
+    ProtocolError,
     Reason,
     Stage,
     Where,
 )
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
 from kvferry.kvstore.daemon.membership.announcer import Announcer
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.replication.drain import Drain
+from kvferry.kvstore.daemon.replication.puller import SendPull
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.daemon.tiers.flush import flush_tiers
@@ -53,13 +58,15 @@ class PoolServices:
     It opens no sockets, so the simulator runs it too.
     """
 
-    def __init__(self, node: BasePool, directory: Directory, channels: Channels, random: Random) -> None:
+    def __init__(
+        self, node: BasePool, directory: Directory, channels: Channels, random: Random, send_pull: SendPull | None = None
+    ) -> None:
         self._node = node
         self._announcer = Announcer(directory, self._describe, node.changed)
         # Reports the outcome of an engine worker's attempt to attach to this pool: None on success, or the error if it was
         # refused. A refusal is not reported while another worker is attached.
         self.on_attach: Callable[[KvferryError | None], None] = lambda error: None
-        self._cache = CacheServices(node, directory, channels, random) if isinstance(node, CachePool) else None
+        self._cache = CacheServices(node, directory, channels, random, send_pull) if isinstance(node, CachePool) else None
         self._keeper = self._cache.keeper if self._cache else None
         self.migration = self._cache.migration if self._cache else None
         self._is_stopping = False
@@ -84,6 +91,17 @@ class PoolServices:
             (api.RECEIVE, partial(_receive, node)),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
+
+    async def serve_pull(
+        self, pull: StorePull, ticket: Ticket | None, on_sent: OnSent, is_busy: Callable[[], bool] | None = None
+    ) -> PullAnswer:
+        """Serve a peer's pull. With ``is_busy``, it yields to KV transfers as in :func:`with_low_priority`."""
+        if self._cache is None:
+            raise ProtocolError(f"{self._node.address} serves no pulls", why="the engine manages block allocation")
+        if is_busy is not None:
+            await _wait_while(is_busy)
+            pull = structs.replace(pull, is_background=is_busy())
+        return await self._cache.read_server.serve(pull, ticket, on_sent)
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""
@@ -188,10 +206,7 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
     """
 
     async def run(handler: rpc.Handler, request: object, call: rpc.Call) -> object:
-        for _ in range(_MAX_POLLS):
-            if not is_busy():
-                break
-            await asyncio.sleep(_BUSY_POLL_SECONDS)
+        await _wait_while(is_busy)
         if isinstance(request, ReadBlocks):
             request = replace(request, background=is_busy())
         return await handler(request, call)
@@ -199,6 +214,13 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
     return [
         (method, partial(run, handler) if method in (api.LEASE, api.READ_BLOCKS) else handler) for method, handler in handlers
     ]
+
+
+async def _wait_while(is_busy: Callable[[], bool]) -> None:
+    for _ in range(_MAX_POLLS):
+        if not is_busy():
+            break
+        await asyncio.sleep(_BUSY_POLL_SECONDS)
 
 
 async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:

@@ -16,6 +16,9 @@ __all__ = ["READ_OVERHEAD_SECONDS", "Cost", "CostModel", "ReadCounters"]
 READ_OVERHEAD_SECONDS = 0.005
 """Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
 
+MAX_READ_SECONDS = 500.0
+"""The deadline of a read from a peer that keeps making progress."""
+
 _WEIGHT = 0.25  # The weight of the newest sample in the moving averages.
 # A peer's or tier's estimated read time is multiplied by this whenever it is skipped as too slow, so that it is eventually
 # retried.

@@ -21,7 +21,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
-from kvferry.kvstore.daemon.replication.progress import MAX_READ_SECONDS
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource

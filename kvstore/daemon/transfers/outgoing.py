@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from typing import cast
 from weakref import WeakValueDictionary
 
 from kvferry.clock import Clock
@@ -26,6 +27,7 @@ from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.node import Holding
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.plan import Blocks
+from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import BlockId, NodeAddress, OwnerId, Path, RequestId
@@ -39,10 +41,7 @@ _MAX_RECORDS = 100
 # every completion.
 _MAX_PER_PEER = 2048
 _MAX_IN_FLIGHT = 4096
-# The number of threads that submit cached blocks to peers. Each blocks while its transfer's send queue is full.
-_THREADS = 32
-# A thread that waits for space in a send queue checks again after this long, in case it has missed its wake-up.
-_ROOM_SECONDS = 1.0
+_FULL_QUEUE_SECONDS = 0.002
 
 SendObserver = Callable[[TrafficClass, HandoffReport, KvferryError | None], None]
 
@@ -109,6 +108,44 @@ def log_handoff(first: HandoffReport, error: KvferryError | None, *others: Hando
     log.log(logging.INFO if isinstance(error, CancelledByCallerError | None) else logging.WARNING, "hand-off %s", fields)
 
 
+class _SingleWrite:
+    """A transfer on the engine's fast path, with the methods by which a :class:`Handoff` is awaited and aborted."""
+
+    send: BlockSend
+    _report: HandoffReport
+
+    def __init__(self) -> None:
+        self.future = Future[HandoffReport]()
+        self.future.set_running_or_notify_cancel()  # A cancelled waiter must not end it while the blocks are being read.
+
+    def end(self, report: HandoffReport, error: KvferryError | None) -> None:
+        self._report = report
+        if error is None:
+            self.future.set_result(report)
+        else:
+            self.future.set_exception(error)
+
+    def abort(self, error: KvferryError) -> Future[HandoffReport]:
+        self.send.abort(error)
+        return self.future
+
+    def report(self) -> HandoffReport:
+        return self._report
+
+
+def _send_at_once(
+    engine: Engine, ticket: Ticket, blocks: Sequence[BlockId], timeout: float, traffic: TrafficClass, namespace: Namespace
+) -> asyncio.Future[Handoff] | None:
+    """Send ``blocks`` in a single write, and return a completed future for its handle, or None if that path does not apply."""
+    write = _SingleWrite()
+    if (send := engine.try_send(ticket, blocks, timeout, namespace, write.end, traffic)) is None:
+        return None
+    write.send = send
+    opened: asyncio.Future[Handoff] = asyncio.get_running_loop().create_future()
+    opened.set_result(cast("Handoff", write))
+    return opened
+
+
 @dataclass(slots=True, eq=False)
 class _Transfer:
     """An outgoing transfer in flight.
@@ -147,7 +184,6 @@ class OutgoingTransfers:
     _ended: deque[tuple[HandoffRecord, float]] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
     _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
     """Serializes connection attempts per peer."""
-    _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "kvferry-push"))
 
     async def carry(
         self, life: PoolGeneration, bells: DoorbellReader, opening: PushOpen, timeout: float, device_engine: Engine | None = None
@@ -186,26 +222,33 @@ class OutgoingTransfers:
         timeout: float,
         traffic: TrafficClass,
         written: asyncio.Queue[int] | None = None,
+        on_sent: Callable[[HandoffReport], None] = lambda report: None,
     ) -> HandoffReport:
         """Send a peer the cached blocks that are reserved under the ID ``owner``. Cancellation aborts the transfer.
 
         Sending can start while the blocks are still being loaded from a slower tier. The queue ``written`` then reports how many
-        tokens are ready so far.
+        tokens are ready so far. After a success, ``on_sent`` is called at once, on the thread that sees the transfer end.
 
         Raises ProtocolError if the request is invalid, and KvferryError if the transfer fails.
         """
 
-        async def feed(handoff: Handoff) -> None:
-            first = ticket.grant.cached_tokens
-            is_last = False
-            while not is_last:
-                end = ticket.grant.tokens if written is None else await written.get()
-                if (is_last := end >= ticket.grant.tokens) or end > first:
-                    span = PagesReady(0, life.store.layout.layers, first, end - first)
-                    first = end
-                    await asyncio.get_running_loop().run_in_executor(self._threads, _submit, handoff, span, is_last)
+        def report_success(ended: Future[HandoffReport]) -> None:
+            if ended.exception() is None:
+                on_sent(ended.result())
 
-        return await self._run(self._start(life, owner, ticket, timeout, traffic), feed)
+        async def feed(handoff: Handoff) -> None:
+            handoff.future.add_done_callback(report_success)
+            if isinstance(handoff, _SingleWrite):
+                return
+            first = ticket.grant.cached_tokens
+            while first < ticket.grant.tokens:
+                end = ticket.grant.tokens if written is None else await written.get()
+                while end > first and not handoff.ready(PagesReady(0, life.store.layout.layers, first, end - first)):  # noqa: ASYNC110
+                    await asyncio.sleep(_FULL_QUEUE_SECONDS)
+                first = max(first, end)
+            handoff.finish()
+
+        return await self._run(self._start(life, owner, ticket, timeout, traffic, is_whole=written is None), feed)
 
     def release(self, owner: OwnerId, life: PoolGeneration) -> None:
         """Release the pool blocks that are reserved for ``owner``, such as a request.
@@ -257,7 +300,6 @@ class OutgoingTransfers:
 
     def close(self) -> None:
         self.deferred.flush()
-        self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(
         self, transfer: _Transfer, feed: Callable[[Handoff], Awaitable[None]], prompt_tokens: int = 0
@@ -289,11 +331,13 @@ class OutgoingTransfers:
         traffic: TrafficClass,
         chosen: tuple[BlockId, ...] = (),
         namespace: Namespace = NO_NAMESPACE,
+        *,
+        is_whole: bool = False,
     ) -> _Transfer:
         """Register an outgoing KV transfer, and start connecting to the receiver.
 
         By default, it sends the blocks that the sidecar has allocated to ``owner``, such as a request. An engine that allocates
-        its own blocks passes their IDs in ``chosen`` instead.
+        its own blocks passes their IDs in ``chosen`` instead. With ``is_whole``, all blocks are ready, and may be sent at once.
         """
         if owner in self._live:
             raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
@@ -307,7 +351,8 @@ class OutgoingTransfers:
                 why=f"it holds {len(blocks)} blocks, and {ticket.grant.tokens} tokens need {needed}",
             )
         namespace = namespace or life.store.namespace_of(owner)
-        opening = self.open(life.engine, ticket, blocks, timeout, traffic, namespace)
+        opening = _send_at_once(life.engine, ticket, blocks, timeout, traffic, namespace) if is_whole else None
+        opening = opening or self.open(life.engine, ticket, blocks, timeout, traffic, namespace)
         transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, traffic, opening)
         return transfer
 
@@ -423,11 +468,3 @@ def without_checksums(ticket: Ticket) -> Ticket:
     handshake that none will come.
     """
     return replace(ticket, grant=replace(ticket.grant, checksum_every=0))
-
-
-def _submit(handoff: Handoff, span: PagesReady, is_last: bool) -> None:
-    """Submit a range of pages, blocking while the send queue is full. Raises the hand-off's error if it fails."""
-    while not handoff.ready(span):
-        handoff.wait_for_room(_ROOM_SECONDS)
-    if is_last:
-        handoff.finish()

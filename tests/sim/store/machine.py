@@ -45,6 +45,7 @@ from kvferry.workers.client import operations
 from kvferry.workers.client.sidecar import jobs
 from kvferry.workers.client.store import blocks as store
 from kvferry.workers.session import attachment, holds
+from tests.sim.channels import ChannelNet
 from tests.sim.control_net import TICK
 from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport
 from tests.sim.faults import NONE
@@ -72,6 +73,9 @@ class _Stub:
 
     def __getattr__(self, name):
         return lambda *_, **__: []
+
+    def find_error(self, _):
+        return None
 
     def list_stalled(self):
         return ()
@@ -195,6 +199,7 @@ class Machine:
         self._loop = loop
         self._random = random
         self._data = DataNet(loop, random, NONE, self.net.latency, self.net.parted, self.net.at)
+        self._channels = ChannelNet(self.net)
         self._listeners = {}  # the process and handler of each Unix socket other than gRPC's
         self._arenas = []
         self._doorbell = os.eventfd(0)
@@ -225,6 +230,7 @@ class Machine:
         return [
             *self.files.list_patches(),
             *self.growing.list_patches(),
+            *self._channels.list_patches(),
             *_list_released_patches(),
             *_list_batch_patches(plan),
             *(_list_log_patches() if "floods" in plan.features else ()),
@@ -308,6 +314,8 @@ class Machine:
     def _open_data_port(self, *_):
         port = _Stub()
         port.advertised = f"{current().name}:data"
+        port.services = {}
+        self._channels.listen(current(), port)
         return port
 
     def _map(self, kind, fd, size, backing):

@@ -182,7 +182,7 @@ def only_the_first_put_of_a_batch_is_stamped(stamp_puts, gate, heads):
     return stamp_puts(gate, heads[:1])
 
 
-@_replaces("kvstore.daemon.replication.value_reader._split_chains", "wrong bytes|needless")
+@_replaces("kvstore.daemon.replication.puller._split_chains", "wrong bytes|needless")
 def values_from_a_peer_swap_their_heads(split_chains, keys, heads):
     chains = split_chains(keys, heads)
     return {start: (keys[other], *chains[start][1:]) for start, other in zip(chains, reversed(chains), strict=True)}
@@ -270,9 +270,9 @@ async def erase_skips_the_bucket(*_):
     pass
 
 
-@_replaces("kvstore.daemon.replication.peer_reader.name_copy", "needless miss")
-def pools_share_request_ids(_, kind, node, number):
-    return f"{kind}-{node.address.incarnation}-{number}"
+@_replaces("kvstore.daemon.replication.puller.Puller.name", "needless miss")
+def pools_share_request_ids(_, puller, kind):
+    return f"{kind}-{puller.state.address.incarnation}-{next(puller._numbers)}"
 
 
 @_replaces("kvstore.daemon.membership.announcer.Reporter._report", "needless miss")
@@ -291,9 +291,10 @@ def full_directory_is_not_announced(*_):
     return ""
 
 
-@_replaces("kvstore.daemon.replication.peer_reader.PeerReader._refresh_listing", "needless miss")
-async def peer_keeps_its_old_format(refresh, reader, replicas, now):
-    await refresh(reader, [each for each in replicas if each.address not in reader._listing], now)
+@_replaces("kvstore.daemon.replication.peer_reader.PeerReader._rank", "needless miss")
+async def peer_keeps_its_old_format(rank, reader, ours, replicas, now):
+    reader._refreshed_for.update(dict.fromkeys(reader._listing, now))
+    return await rank(reader, ours, replicas, now)
 
 
 @_replaces("kvstore.daemon.replication.migration.successors", "needless miss")

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 
 from greenlet import getcurrent, greenlet
 
-from tests.sim.loop import Process, SimLoop
+from tests.sim.handoff.sockets import SocketLoop
+from tests.sim.loop import Process
 
 
 class FreezingProcess(Process):
@@ -43,7 +44,7 @@ class _Task(asyncio.Task):
         return self._number
 
 
-class ThreadLoop(SimLoop):
+class ThreadLoop(SocketLoop):
     """A loop whose executors run simulated threads."""
 
     def __init__(self, random):

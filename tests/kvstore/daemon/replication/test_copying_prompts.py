@@ -64,13 +64,13 @@ async def test_prompt_is_copied_to_a_peer_in_chunks_at_background_priority(
         Worker(there.socket_dir, worker_info(Role.PREFILL)) as target,
     ):
         classes = []
-        opened = OutgoingTransfers.open
+        opened = OutgoingTransfers.copy
 
-        def noted(transfers, engine, ticket, blocks, timeout, traffic, namespace):
+        def noted(transfers, life, owner, ticket, timeout, traffic, *rest):
             classes.append((len(ticket.grant.blocks), traffic))
-            return opened(transfers, engine, ticket, blocks, timeout, traffic, namespace)
+            return opened(transfers, life, owner, ticket, timeout, traffic, *rest)
 
-        monkeypatch.setattr(OutgoingTransfers, "open", noted)
+        monkeypatch.setattr(OutgoingTransfers, "copy", noted)
         pages = await store(source, "chat", KEYS[:4], seed=1)
         own = await store(target, "own", KEYS[:1], seed=2)
         await workers_listed(tmp_path, 2)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from random import Random
+from types import SimpleNamespace
 from typing import cast
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
+from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint
 from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.replication.peer_reader import StripedRead
+from kvferry.kvstore.daemon.replication.puller import Reservation
 from kvferry.layout import DType, Layout
-from kvferry.types import OwnerId
+from kvferry.types import OwnerId, RequestId, decode_owner
 
 LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1, blocks=20)
 KEYS = [BlockKey(bytes([number]) * 16) for number in range(12)]
@@ -35,20 +37,21 @@ def test_peer_read_caches_only_the_blocks_before_the_first_failed_range(
     if stored:
         store.seal(OwnerId("before"), store.acquire(OwnerId("before"), (), stored).blocks, KEYS[:stored])
     parts = [(stored + sum(sizes[:number]), size, number) for number, size in enumerate(sizes)]
-    reading = StripedRead(store, KEYS, stored, 1.0, NO_NAMESPACE)
+    reading = StripedRead(KEYS, stored, 1.0, NO_NAMESPACE)
     for first, size, number in order.sample(parts, len(parts)):
         if number not in failed:
-            held = ExitStack()
-            owner = OwnerId(f"part-{number}")
-            held.callback(store.release, owner)
+            name = RequestId(f"part-{number}")
+            owner = decode_owner(name)
             there = 0 if number else stored  # who brings the first part holds what comes before it
-            blocks = store.acquire(owner, KEYS[first - there : first], there + size).blocks
-            reading.take(first - there, there, owner, blocks, held)
+            keys = KEYS[first - there : first + size]
+            ticket = SimpleNamespace(grant=Grant(0, 0, name, store.acquire(owner, keys, len(keys)).blocks, len(keys), there))
+            state = SimpleNamespace(store_or_none=None)  # There are no values to check.
+            reading.take(first, first + size, Reservation(state, None, store, ticket, keys, NO_NAMESPACE, is_source_current=True))
             if number in gone:
                 store.release(owner)
 
     whole = next((first for first, _, number in parts if number in failed | gone), stored + sum(sizes))
-    assert reading.seal(stored) == whole
+    assert reading.seal() == whole
     reading.close()
     store.release(OwnerId("before"))
     store.check_invariants()

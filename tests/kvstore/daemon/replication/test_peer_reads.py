@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path as FilePath
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,13 +15,16 @@ import numpy.typing as npt
 import pytest
 
 from kvferry.config import PathPolicy
-from kvferry.control import Acquire, Announce, BlocksRead, ReadBlocks
+from kvferry.control import Acquire, Announce
 from kvferry.errors import PeerUnavailableError, StaleGrantError
+from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, StorePull
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import peer_reader as neighbours
 from kvferry.kvstore.daemon.replication import progress
+from kvferry.kvstore.daemon.replication.puller import Puller
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
@@ -66,15 +68,15 @@ def located(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Names of daemons that never answer who reads from them."""
-    lend = ReadServer.lend
+    lend = ReadServer.serve
     names = set[str]()
 
-    async def lends(lender: ReadServer, *request: Any) -> BlocksRead:
-        if lender._node.address.node in names:
+    async def lends(lender: ReadServer, *request: Any) -> PullAnswer:
+        if lender.state.address.node in names:
             await asyncio.Event().wait()
         return await lend(lender, *request)
 
-    monkeypatch.setattr(ReadServer, "lend", lends)
+    monkeypatch.setattr(ReadServer, "serve", lends)
     monkeypatch.setattr(progress, "_BASE_SECONDS", 2.0)
     return names
 
@@ -171,14 +173,14 @@ async def test_blocks_that_a_peer_has_lost_are_recomputed(tmp_path: FilePath) ->
 async def test_fetch_from_a_peer_is_a_cache_miss_if_its_write_access_to_the_destination_is_revoked(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lend = ReadServer.lend
+    lend = ReadServer.serve
 
-    async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
-        grant = request.ticket.grant
+    async def lends(lender: ReadServer, pull: StorePull, ticket: Ticket, *rest: Any) -> PullAnswer:
+        grant = ticket.grant
         assert here.node.generation.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
-        return await lend(lender, request, seconds)
+        return await lend(lender, pull, ticket, *rest)
 
-    monkeypatch.setattr(ReadServer, "lend", lends)
+    monkeypatch.setattr(ReadServer, "serve", lends)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
@@ -220,7 +222,7 @@ async def test_reads_that_fail_together_log_one_warning(tmp_path, monkeypatch, c
         await arrived.wait()
         raise PeerUnavailableError("the link is down")
 
-    monkeypatch.setattr(ReadServer, "lend", fail_together)
+    monkeypatch.setattr(ReadServer, "serve", fail_together)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)),
@@ -235,7 +237,7 @@ async def test_reads_that_fail_together_log_one_warning(tmp_path, monkeypatch, c
 async def test_a_hung_peer_is_waited_for_only_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """However long its blocks might take by themselves."""
     hanging = asyncio.Event()
-    monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
+    monkeypatch.setattr(ReadServer, "serve", lambda *_: hanging.wait())
     monkeypatch.setattr(progress, "_BASE_SECONDS", 2.0)
     monkeypatch.setattr(neighbours, "PEER_READ_SECONDS", 2.5)
     monkeypatch.setattr(progress, "_SLOWEST_BYTES_PER_SECOND", 1.0)
@@ -407,17 +409,17 @@ async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, 
             await have(await stack.enter_async_context(Worker(daemon.socket_dir, info)), keys, pages)
         worker = await stack.enter_async_context(Worker(here.socket_dir, info))
         take_apart(here, *there)
-        call = rpc.call
-        killed = str(PLACES[0].address)
+        call = Puller._request
+        killed = there[0].info.control
 
         async def answered(*asked: Any) -> Any:
             """Where this process stood still, all may have come before the kill: then the answer is lost with its daemon."""
             answer = await call(*asked)
-            if asked[-1] == killed:
+            if asked[1] == killed:
                 raise PeerUnavailableError("it was killed")
             return answer
 
-        monkeypatch.setattr(progress, "rpc", SimpleNamespace(call=answered))
+        monkeypatch.setattr(Puller, "_request", answered)
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
         store_here = here.node.generation.store
         async with asyncio.timeout(30):

@@ -12,12 +12,12 @@ from typing import cast
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.slots import ProgressCallback
 from kvferry.kvstore.daemon.cache.pool import CachePool
+from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, StorePull
 from kvferry.kvstore.daemon.replication import read_server as lender_module
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Replicator
@@ -34,17 +34,19 @@ READER = NodeAddress(NodeId("reader"), Incarnation("1" * 16))
 NUMBERS = count(1)
 
 
-def wanted(blocks: int, saved_seconds: float | None = None, first: int = 0) -> ReadBlocks:
+def wanted(
+    blocks: int, seconds: float, saved_seconds: float | None = None, first: int = 0, *, is_background: bool = False
+) -> tuple[StorePull, Ticket]:
     grant = Grant(GrantId(1), Epoch(1), RequestId(f"read-{next(NUMBERS)}"), (), blocks * LAYOUT.block_tokens, 0)
-    return ReadBlocks(
-        Ticket(grant, READER, DataEndpoint("h", "/r", "t:2"), LAYOUT, FINGERPRINT),
-        KEYS[first : first + blocks],
-        saved_seconds=saved_seconds,
-    )
+    pull = StorePull(seconds, KEYS[first : first + blocks], is_background=is_background, saved_seconds=saved_seconds)
+    return pull, Ticket(grant, READER, DataEndpoint("h", "/r", "t:2"), LAYOUT, FINGERPRINT)
 
 
 def lending(node: CachePool, disk: Disk) -> ReadServer:
-    return ReadServer(node, Replicator(node, EmbeddedDirectory(ManualClock()), Random(1)), disk)
+    parts = {name: getattr(node, name) for name in ("state", "clock", "gate")}
+    replicator = Replicator(EmbeddedDirectory(ManualClock()), Random(1), lifecycle=node.lifecycle, **parts)
+    parts |= {name: getattr(node, name) for name in ("holds", "pending_writes", "pushes")}
+    return ReadServer(replicator=replicator, disk=disk, **parts)
 
 
 class Disk(Shelf):
@@ -114,11 +116,11 @@ async def sent(engine: FakeEngine, *spans: PagesReady) -> None:
 
 async def test_restored_blocks_are_sent_while_the_rest_is_read_from_disk(node: CachePool, engine: FakeEngine) -> None:
     halting = Halting(node, 4)
-    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    lend = asyncio.create_task(lending(node, halting).serve(*wanted(4, 120.0)))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
     assert not engine.handoff.finished
     halting.open.set()
-    assert await lend == BlocksRead(4, REPORT)
+    assert await lend == PullAnswer(4, report=REPORT)
     assert engine.handoff.taken[1:] == [PagesReady(0, LAYOUT.layers, 8, 8)]
     assert all_free(node)
 
@@ -134,7 +136,7 @@ async def test_peer_reads_are_sent_in_the_store_traffic_class_unless_they_reques
         halting.open.set()
         if where == "memory":
             await disk(node, 4).bring(KEYS, 0)
-        assert await lending(node, halting).lend(replace(wanted(4), background=background), 5.0) == BlocksRead(4, REPORT)
+        assert await lending(node, halting).serve(*wanted(4, 5.0, is_background=background)) == PullAnswer(4, report=REPORT)
         assert engine.traffic is traffic
 
 
@@ -143,10 +145,10 @@ async def test_transfer_to_a_peer_is_aborted_if_the_disk_restores_only_part_of_t
 ) -> None:
     """And its blocks are in quarantine until nobody can read them any more."""
     halting = Halting(node, 4, whole=False)
-    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    lend = asyncio.create_task(lending(node, halting).serve(*wanted(4, 120.0)))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
     halting.open.set()
-    assert await lend == BlocksRead(2, None)
+    assert await lend == PullAnswer(2)
     assert engine.handoff.aborted_with is not None
     assert node.generation.store.counts().quarantined == 4
     engine.handoff.fall_quiet()
@@ -155,13 +157,13 @@ async def test_transfer_to_a_peer_is_aborted_if_the_disk_restores_only_part_of_t
 
 
 @pytest.mark.parametrize(
-    ("leaves", "answer"), [("worker", BlocksRead), ("reader", asyncio.CancelledError), ("hand-off", PeerUnavailableError)]
+    ("leaves", "answer"), [("worker", PullAnswer), ("reader", asyncio.CancelledError), ("hand-off", PeerUnavailableError)]
 )
 async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
     node: CachePool, engine: FakeEngine, leaves: str, answer: type
 ) -> None:
     halting = Halting(node, 4)
-    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    lend = asyncio.create_task(lending(node, halting).serve(*wanted(4, 120.0)))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
     if leaves == "worker":
         assert node.session_or_none is not None
@@ -190,7 +192,7 @@ async def test_prefix_is_still_evicted_from_its_end_after_a_peer_reads_only_its_
         store.release(owner)
     halting = Halting(node, 4)
     halting.open.set()
-    assert await lending(node, halting).lend(wanted(2, first=2), 5.0) == BlocksRead(2, REPORT)
+    assert await lending(node, halting).serve(*wanted(2, 5.0, first=2)) == PullAnswer(2, report=REPORT)
     for taken in range(1, BLOCKS):
         store.acquire(owner, (), taken)
         there = [block is not None for block in store.find(KEYS[:4])]
@@ -205,24 +207,24 @@ async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(nod
     engine.handoff.ends = False
     lender = lending(node, halting)
     announced = list[PagesReady]()
-    stalled = list[asyncio.Task[BlocksRead]]()
+    stalled = list[asyncio.Task[PullAnswer]]()
     for first in (0, 2):
-        stalled.append(asyncio.create_task(lender.lend(wanted(2, first=first), 5.0)))
+        stalled.append(asyncio.create_task(lender.serve(*wanted(2, 5.0, first=first))))
         announced += [PagesReady(0, LAYOUT.layers, 0, page), PagesReady(0, LAYOUT.layers, page, page)]
         await sent(engine, *announced)
     async with asyncio.timeout(30):
-        assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(0, None)
+        assert await lender.serve(*wanted(1, 5.0, first=4)) == PullAnswer(0)
     assert node.generation.store.counts().free == BLOCKS // 2
     engine.handoff.result.set_result(REPORT)
-    assert await asyncio.gather(*stalled) == [BlocksRead(2, REPORT)] * 2
-    assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(1, REPORT), "they have given their blocks back"
+    assert await asyncio.gather(*stalled) == [PullAnswer(2, report=REPORT)] * 2
+    assert await lender.serve(*wanted(1, 5.0, first=4)) == PullAnswer(1, report=REPORT), "they have given their blocks back"
     assert all_free(node)
 
 
 async def test_peer_read_from_disk_leaves_half_of_the_free_blocks_for_local_requests(node: CachePool) -> None:
     store = node.generation.store
     store.acquire(OwnerId("own"), (), 2)
-    assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)
+    assert await lending(node, disk(node, BLOCKS)).serve(*wanted(BLOCKS, 5.0)) == PullAnswer(3)
     store.release(OwnerId("own"))
     assert all_free(node)
 
@@ -234,7 +236,7 @@ async def test_disk_that_is_slower_than_computing_is_skipped_for_a_while(node: C
 
     async def lend(saved_seconds: float | None) -> int:
         node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
-        return (await lender.lend(wanted(4, saved_seconds), 5.0)).stored
+        return (await lender.serve(*wanted(4, 5.0, saved_seconds))).num_found
 
     assert await lend(0.01) == 2, "nobody knows yet"
     assert await lend(0.01) == 0
@@ -246,7 +248,7 @@ async def test_disk_that_is_slower_than_computing_is_skipped_for_a_while(node: C
 async def test_peer_read_is_answered_without_the_disk_blocks_if_the_disk_hangs(node: CachePool) -> None:
     await disk(node, 2).bring(KEYS, 0)
     async with asyncio.timeout(30):
-        assert await lending(node, disk(node, 4, is_open=False)).lend(wanted(4), 0.02) == BlocksRead(2, None)
+        assert await lending(node, disk(node, 4, is_open=False)).serve(*wanted(4, 0.02)) == PullAnswer(2)
     assert all_free(node)
 
 
@@ -261,5 +263,5 @@ async def test_peer_read_skips_the_disk_if_no_worker_is_attached_or_the_engine_a
         node.detach(attendance)
     else:
         attendance.worker = replace(attendance.worker, target="")
-    assert await lending(node, never).lend(wanted(5), 5.0) == BlocksRead(0, None)
+    assert await lending(node, never).serve(*wanted(5, 5.0)) == PullAnswer(0)
     assert never.asked == []

@@ -9,8 +9,8 @@ import pytest
 from kvferry.config import PathPolicy
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.replication.holders import find_whole_holders
+from kvferry.kvstore.daemon.replication.puller import Puller
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import InventoryReport, placements
 from kvferry.kvstore.directory.anchors import is_anchor
@@ -66,19 +66,19 @@ async def test_read_does_not_ask_a_peer_that_shares_only_the_system_prompt(fleet
     prompt = [*PLAIN[:5], ANCHOR, *PLAIN[5:10]]
     await publish(directory, holder, prompt + PLAIN[10:15])
     [holder_info, _] = await directory.nodes()
-    bystander = replace(holder_info, address=replace(holder_info.address, node="bystander"))
+    bystander = replace(holder_info, control="127.0.0.1:1", address=replace(holder_info.address, node="bystander"))
     await directory.announce(bystander, 600)
     await directory.report(InventoryReport(bystander.address, (prompt[0],), is_sparse=True))
-    asked = []
-    count_held = peer_reader.count_held
+    asked = set()
+    request = Puller._request
 
-    async def record(channel, peer, *arguments):
-        asked.append(peer.address.node)
-        return await count_held(channel, peer, *arguments)
+    async def record(puller, target, *arguments):
+        asked.add(target)
+        return await request(puller, target, *arguments)
 
-    monkeypatch.setattr(peer_reader, "count_held", record)
+    monkeypatch.setattr(Puller, "_request", record)
     assert (await reader.acquire(OwnerId("r"), len(prompt), prompt)).cached_blocks == len(prompt)
-    assert asked == ["holder"]
+    assert asked == {holder_info.control}
 
 
 async def test_replication_knows_which_peers_have_a_whole_prefix(fleet):

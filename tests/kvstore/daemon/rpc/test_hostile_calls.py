@@ -7,6 +7,7 @@ has all blocks free in the end, and then takes a right hand-off.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Iterator
 from pathlib import Path as FilePath
@@ -37,7 +38,6 @@ from kvferry.control import (
 from kvferry.errors import Reason, Where, WrongRoleError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.replication.copying import receiving
 from kvferry.node import NodeInfo, Port, Refusal
 from kvferry.proto.codec import api
 from kvferry.proto.codec.errors import from_rpc_error
@@ -160,11 +160,21 @@ async def let_go(world: Scene, rpc: Rpc[Any, Any], answer: bytes) -> None:
         await world.receiver.release(decode_owner(ticket.grant.request))
 
 
+@contextlib.contextmanager
+def receiving(node, name):
+    store = node.state.generation.store
+    grant = node.holds.open_grant(OpenGrant(name, len(READ) * store.layout.block_tokens, tuple(READ), SECONDS), counts=False)
+    try:
+        yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
+    finally:
+        store.release(decode_owner(name))
+
+
 async def wrong_calls(world: Scene) -> None:
     random = world.random
     channel = world.target.channel()
     for number in range(CALLS):
-        with receiving(world.source.node, RequestId(f"reader-{number}"), READ, SECONDS) as ticket:
+        with receiving(world.source.node, RequestId(f"reader-{number}")) as ticket:
             requests = right(world, ticket)
             assert requests.keys() == {rpc for rpc in RPCS if rpc.service == api.OPEN_GRANT.service}, "all are asked"
             rpc = random.choice(list(requests))

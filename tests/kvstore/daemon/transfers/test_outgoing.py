@@ -27,7 +27,6 @@ from kvferry.errors import (
 from kvferry.handoff import HandoffOutcome, HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
-from kvferry.kvstore.daemon.replication.copying import _renew_lease
 from kvferry.kvstore.daemon.transfers import outgoing as pushes_module
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
@@ -106,7 +105,6 @@ async def test_unrenewed_lease_expires_and_frees_its_blocks_once_reads_have_ende
     assert world.store.counts().quarantined == 3, "a peer may still read them"
     with pytest.raises(ProtocolError, match="in quarantine"):
         world.store.renew(hung, 5.0)
-    await _renew_lease(world.store, hung)  # as after this process was stopped for a while
     world.engine.handoff.result.set_result(REPORT)
     assert await moving == REPORT
     assert world.store.counts().cached == 3
@@ -347,7 +345,7 @@ async def test_a_silent_peer_holds_up_no_hand_offs_to_others(world: World) -> No
     world.engine.handoff.room.set()
     world.store.seal(OWNER, world.store.blocks_of(OWNER), KEYS)
     waiting = []
-    for number in range(pushes_module._THREADS + 1):
+    for number in range(33):
         reader = OwnerId(f"reader {number}")
         world.store.lease(reader, KEYS, 60.0)
         waiting.append(asyncio.create_task(world.pushes.copy(world.life, reader, TICKET, 60.0, TrafficClass.HANDOFF)))
@@ -364,7 +362,7 @@ async def test_many_silent_peers_do_not_delay_hand_offs_to_connected_ones(world:
     world.engine.handoff.room.set()
     world.store.seal(OWNER, world.store.blocks_of(OWNER), KEYS)
     waiting = []
-    for number in range(pushes_module._THREADS + 1):
+    for number in range(33):
         reader = OwnerId(f"reader {number}")
         silent = NodeAddress(NodeId(f"n{number}"), Incarnation("1"))
         world.engine.silent[silent] = answers

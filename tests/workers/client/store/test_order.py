@@ -97,13 +97,13 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     ("failing", "error"),
     [
         (None, None),
-        ((ReadServer, "find_values"), errors.ProtocolError),
+        ((ReadServer, "_choose_values"), errors.ProtocolError),
         ((EmbeddedDirectory, "locate_each"), errors.ProtocolError),
     ],
     ids=["healthy", "earlier peer", "earlier router"],
 )
 def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, connect, monkeypatch, failing, error):
-    async def refuse(*_):
+    def refuse(*_):
         raise error("the call has failed")
 
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.progress._BASE_SECONDS", 30.0)
