@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pkgutil
 from collections.abc import Callable
 from contextlib import contextmanager, nullcontext
@@ -278,6 +279,11 @@ def pools_share_request_ids(_, puller, kind):
 @_replaces("kvstore.daemon.membership.announcer.Reporter._report", "needless miss")
 async def empty_directory_is_not_refilled(report, reporter, contents):
     return 0.0 if contents.inventory.is_reported else await report(reporter, contents)
+
+
+@_replaces("kvstore.daemon.membership.announcer.Reporter._pause", "needless miss")
+async def writes_wait_for_the_periodic_report(_, __, seconds):
+    await asyncio.sleep(seconds)
 
 
 @_replaces("kvstore.directory.selection.Selection.withdraw", "needless miss")
