@@ -124,13 +124,13 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.announced": "kvferry.kvstore.daemon.transfers.push_queues",
     "kvferry.kvstore.daemon.announcer": "kvferry.kvstore.daemon.membership.announcer",
     "kvferry.kvstore.daemon.attachment.device_socket": "kvferry.kvstore.daemon.attachment.sockets",
-    "kvferry.kvstore.daemon.attachment.evictions": "kvferry.kvstore.daemon.rpc.evictions",
+    "kvferry.kvstore.daemon.attachment.evictions": "kvferry.kvstore.daemon.cache.evictions",
     "kvferry.kvstore.daemon.attachment.memory_socket": "kvferry.kvstore.daemon.attachment.sockets",
     "kvferry.kvstore.daemon.attachment.session": "kvferry.kvstore.daemon.pools.base",
     "kvferry.kvstore.daemon.attachment.socket_dir": "kvferry.kvstore.daemon.attachment.sockets",
     "kvferry.kvstore.daemon.attachment.spans": "kvferry.kvstore.daemon.transfers.push_queues",
     "kvferry.kvstore.daemon.bells": "kvferry.kvstore.daemon.transfers.doorbell",
-    "kvferry.kvstore.daemon.blocks_service": "kvferry.kvstore.daemon.rpc.blocks",
+    "kvferry.kvstore.daemon.blocks_service": "kvferry.kvstore.daemon.cache.admin",
     "kvferry.kvstore.daemon.copying": "kvferry.kvstore.daemon.replication.puller",
     "kvferry.kvstore.daemon.data_port": "kvferry.kvstore.daemon.handoff.data_port",
     "kvferry.kvstore.daemon.demand": "kvferry.kvstore.daemon.replication.peers",
@@ -138,7 +138,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.disk_blocks": "kvferry.kvstore.daemon.tiers.disk_blocks",
     "kvferry.kvstore.daemon.disk_tier": "kvferry.kvstore.daemon.tiers.disk",
     "kvferry.kvstore.daemon.drain": "kvferry.kvstore.daemon.replication.drain",
-    "kvferry.kvstore.daemon.evictions": "kvferry.kvstore.daemon.rpc.evictions",
+    "kvferry.kvstore.daemon.evictions": "kvferry.kvstore.daemon.cache.evictions",
     "kvferry.kvstore.daemon.fetcher": "kvferry.kvstore.daemon.replication.replicator",
     "kvferry.kvstore.daemon.filling": "kvferry.kvstore.daemon.blocks.slots",
     "kvferry.kvstore.daemon.lender": "kvferry.kvstore.daemon.replication.read_server",
@@ -195,6 +195,8 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.pools.mappings": "kvferry.kvstore.daemon.blocks.mappings",
     "kvferry.kvstore.daemon.pools.members": "kvferry.kvstore.daemon.cache.members",
     "kvferry.kvstore.daemon.pools.store": "kvferry.kvstore.daemon.blocks.store",
+    "kvferry.kvstore.daemon.rpc.blocks": "kvferry.kvstore.daemon.cache.admin",
+    "kvferry.kvstore.daemon.rpc.evictions": "kvferry.kvstore.daemon.cache.evictions",
     "kvferry.kvstore.daemon.rpc.catalog": "kvferry.kvstore.daemon.blocks.catalog",
     "kvferry.kvstore.daemon.tiers.slots": "kvferry.kvstore.daemon.blocks.slots",
     # kvferry.router
@@ -564,7 +566,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Hot": "kvferry.kvstore.daemon.replication.peers:HotPrefix",
         "roomiest": "kvferry.kvstore.daemon.replication.peers:choose_replica_target",
     },
-    "kvferry.kvstore.daemon.evictions": {"Evictions": "kvferry.kvstore.daemon.rpc.evictions:EvictionFeed"},
+    "kvferry.kvstore.daemon.evictions": {"Evictions": "kvferry.kvstore.daemon.cache.evictions:EvictionFeed"},
     "kvferry.kvstore.daemon.filling": {
         "Came": "kvferry.kvstore.daemon.blocks.slots:ProgressCallback",
         "nobody": "kvferry.kvstore.daemon.blocks.slots:ignore_progress",
@@ -880,6 +882,7 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
 
 # The same for the sidecar's code that took a whole pool as ``node``.
 _POOL_POSITIONS: dict[str, dict[str, int]] = {
+    "kvferry.kvstore.daemon.cache.admin": {"BlocksService": 0},
     "kvferry.kvstore.daemon.cache.joint_writes": {"JointWrites": 0},
     "kvferry.kvstore.daemon.links.prober": {"Prober": 1},
     "kvferry.kvstore.daemon.replication.migration": {"Migration": 0},

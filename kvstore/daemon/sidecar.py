@@ -1,21 +1,18 @@
 """The sidecar, which runs all memory pools of one engine on this host. They share its addresses and drain together.
 
 The primary pool exists from the start. Workers add further pools with the RPCs OpenRank and OpenPool, each for a
-:class:`~.pools.identity.Purpose` that decides how the sidecar treats it.
+:class:`~.identity.Purpose` that decides how the sidecar treats it. ``attachment/opener.py`` chooses those pools.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import mmap
 import secrets
-from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import count, takewhile
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, cast
@@ -24,14 +21,13 @@ from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files
 from kvferry.common.protocol.pool_lists import ListPools, PoolList, build_pool_list
 from kvferry.common.supervisor import describe_failures
-from kvferry.common.values import format_size, name_list
+from kvferry.common.values import name_list
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
-from kvferry.config.common import AUTO_SIZE, is_unset
-from kvferry.config.daemon import NO_ENGINE_URL
-from kvferry.control import RESHARDING_OFFSET, OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
-from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.config.common import AUTO_SIZE
+from kvferry.control import OpenRank
+from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport, Ticket
-from kvferry.kvstore.auto_sizes import size_disk, size_store
+from kvferry.kvstore.daemon.attachment.opener import PoolOpener, PoolSpec, choose_disk_bytes, without_tiers
 from kvferry.kvstore.daemon.attachment.refusals import AttachRefusals
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
 from kvferry.kvstore.daemon.cache.pool import CachePool
@@ -51,23 +47,20 @@ from kvferry.kvstore.daemon.monitoring.native_core import explain_missing_core
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.pools.memory import PoolMemory, find_nodes
-from kvferry.kvstore.daemon.pools.placement import StorePlacement
+from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.drives import find_hung
-from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_bucket_floors, open_tiers
+from kvferry.kvstore.daemon.tiers.opening import open_bucket_floors, open_tiers
 from kvferry.kvstore.daemon.tiers.unopened_disks import UnopenedDisks
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
-from kvferry.kvstore.numa import NumaNode
-from kvferry.kvstore.pool.key_links import RankGroup
 from kvferry.kvstore.progress import Progress
 from kvferry.kvstore.socket_paths import resolve_socket_dir
-from kvferry.node import EngineInfo, NodeInfo, Port
+from kvferry.node import NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels, keep_closing_idle
 from kvferry.proto.codec.framed import serve_framed
@@ -75,7 +68,7 @@ from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.transport import TrafficClass
 from kvferry.transfer.verbs.adapters import find_expected_ports
-from kvferry.types import Eviction, Incarnation, NodeAddress, NodeId
+from kvferry.types import Incarnation, NodeAddress, NodeId
 
 __all__ = ["Sidecar"]
 
@@ -87,8 +80,6 @@ _STOP_SECONDS = 0.5
 _FLUSH_SECONDS = 5.0
 # A gRPC channel to a peer is closed this long after its last call.
 _IDLE_SECONDS = 120.0
-_DEFAULT_ENGINE_PORT = "8000"
-_CLIENT_PURPOSES = {PoolPurpose.STORE: Purpose.STORE, PoolPurpose.WEIGHTS: Purpose.WEIGHTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,22 +102,12 @@ class Sidecar:
         self._config = config
         self._stack = stack
         self._pools: dict[PoolId, _Pool] = {}
+        self._nodes: dict[PoolId, BasePool] = {}
         self._handlers: dict[str, dict[str, rpc.Handler]] = {}  # The handlers of DaemonService, by pool and method.
         self._servers = AsyncExitStack()
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._opening = asyncio.Lock()
-        # An engine's ranks store their KV shards of the same tokens under different block keys. This maps each engine's index to
-        # the tables that match up those keys. Engines that store their KV in the same pools share an entry.
-        self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)
-        # RPC callers address the store pool of local rank N as ``storeN``. This maps that alias to the pool's real name, because
-        # several ranks may share one pool.
-        self._shared_stores: dict[str, str] = {}
-        self._auto_store_bytes: dict[PoolId, int] = {}
-        self._placement = StorePlacement()
-        self._first_rank: OpenRank | None = None
         self._refusals = AttachRefusals(self._announce)
-        self._engine_shape: tuple[int, int, bool] | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
         self._directory: Directory = EmbeddedDirectory(SystemClock())
         if config.directory:
@@ -154,6 +135,16 @@ class Sidecar:
         self._exporter.add_fabric(self._fabric)
         self._links = LinkService(config)
         self._fallbacks = RdmaFallbacks(config.path, find_expected_ports(config.rdma), SystemClock())
+        self._opener = PoolOpener(
+            config,
+            self._nodes,
+            self._refusals,
+            self._progress,
+            self._bucket,
+            ensure=self._ensure_pool,
+            register=self._register_rank,
+            is_running=lambda: bool(self._tasks),
+        )
         self._drain: Drain
         self.is_hurried: Callable[[], bool] = lambda: False
         """Returns whether a shutdown must not wait any longer for the disk and object tiers."""
@@ -166,7 +157,7 @@ class Sidecar:
             # Serve /health first, so that a liveness probe does not kill a sidecar that is allocating a large pool.
             if config.metrics_listen:
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
-            primary = await self._create_pool(PRIMARY, _without_tiers(config) if config.store_bytes else config)
+            primary = await self._create_pool(PoolSpec(PRIMARY, without_tiers(config) if config.store_bytes else config))
             _warn_if_store_cannot_fit(config)
             node = cast("CachePool", primary.node)
             migration = cast("Migration", primary.services.migration)
@@ -191,7 +182,7 @@ class Sidecar:
                     self._spawn(self._bucket.run)
                 if config.disk_dir:
                     self._spawn(UnopenedDisks(self._order, config.disk_dir, self._list_opened_dirs).run)
-                self._spawn(partial(self._data_port.run, lambda: [pool.node for pool in self._pools.values()]))
+                self._spawn(partial(self._data_port.run, lambda: list(self._nodes.values())))
                 if config.directory:
                     self._spawn(partial(connect_ahead, self._directory, self._connector, node.address))
                 yield node
@@ -219,100 +210,6 @@ class Sidecar:
         self._progress.report("flush", progress)
         return not self.is_hurried()
 
-    async def _open_rank(self, request: OpenRank, _: rpc.Call) -> RankPools:
-        """Serve the OpenRank RPC, with which an engine rank gets its pools for transfers and for the store.
-
-        Pools are created on first use and kept, so a restarted engine finds its cached blocks.
-        """
-        shape = request.tp_size, request.pp_size, request.wants_store
-        # The engine has restarted with other parallelism or store settings, so forget why earlier attempts to attach were
-        # refused. Those errors could otherwise remain forever, because the engine may no longer use the same pools.
-        if self._engine_shape not in (None, shape):
-            self._refusals.clear()
-        self._engine_shape = shape
-        transfer = PoolId(Purpose.TRANSFER, request.local_rank) if request.local_rank else PRIMARY
-        with self._refusals.recording(transfer.name):
-            return await self._ensure_rank_pools(request, transfer)
-
-    async def _ensure_rank_pools(self, request: OpenRank, transfer: PoolId) -> RankPools:
-        config = self._config
-        primary = self._pools[PRIMARY].node
-        first = request.store_rank if request.num_store_ranks else request.local_rank
-        store = PoolId(Purpose.STORE, first) if config.store_bytes and request.wants_store else None
-        store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
-        self._require_serving()
-        async with self._opening:
-            # Unless --pool-bytes is set, the pool that stages a rank's hand-offs starts with one OS page, and grows when the rank
-            # attaches.
-            nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
-            sized = replace(_without_tiers(config), pool_bytes=nbytes)
-            if request.local_rank >= RESHARDING_OFFSET:  # --pool-bytes would double the rank's memory.
-                sized = replace(sized, pool_bytes=mmap.PAGESIZE, grow_pool=True)
-            nodes = find_nodes(request.pci_address)
-            pool = await self._ensure_pool(transfer, sized, nodes=nodes)
-            pool.node.require_vacant()
-            if store:
-                num_ranks = request.tp_size * request.pp_size
-                rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
-                is_only = bool(request.num_store_ranks) and request.pp_size == 1
-                opened = await self._ensure_store(
-                    store,
-                    rank=rank,
-                    num_ranks=request.num_store_ranks or 1,
-                    nodes=store_nodes,
-                    is_only=is_only,
-                    may_grow=request.supports_growth,
-                )
-                self._shared_stores[PoolId(Purpose.STORE, request.local_rank).name] = store.name
-                per_pool = min(request.num_store_ranks or 1, request.tp_size)
-                engine, index = divmod(first, num_ranks)
-                cast("CachePool", opened.node).links.join(self._store_ranks[engine], index // per_pool, num_ranks // per_pool)
-        if transfer == PRIMARY:
-            self._first_rank = request
-            if config.store_bytes and request.store_obstacle:
-                log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
-            if not config.store_bytes and (config.disk_dir or config.object_url):
-                log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
-        await self._connector.register(request, pool.node, pool.sockets.engine)
-        connector = "" if primary.control.startswith("unix:") else primary.control
-        return RankPools(
-            transfer.name, store.name if store else "", connector, is_store_shared=bool(store and request.num_store_ranks)
-        )
-
-    async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
-        """Serve the OpenPool RPC, which creates a client's store or weights pool on first use."""
-        config = self._config
-        pool_id = PoolId(_CLIENT_PURPOSES[request.purpose], request.local_rank)
-        self._require_serving()
-        async with self._opening:
-            if request.purpose is PoolPurpose.WEIGHTS:
-                growing = replace(_without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
-                pool = await self._ensure_pool(pool_id, growing)
-                pool.node.min_bytes = request.min_bytes
-            elif config.store_bytes:
-                nodes = find_nodes("", is_shared=request.num_ranks > 1)
-                with self._refusals.recording(pool_id.name):
-                    pool = await self._ensure_store(
-                        pool_id,
-                        rank=request.rank,
-                        num_ranks=request.num_ranks or 1,
-                        nodes=nodes,
-                        may_grow=request.supports_growth,
-                    )
-            else:
-                raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
-        if not request.num_ranks:
-            pool.node.require_vacant()
-        store = pool.node.store_or_none
-        if store is None or not store.counts().cached:
-            return OpenedPool(pool_id.name, pool.node.control)
-        return OpenedPool(pool_id.name, pool.node.control, store.layout, store.fingerprint)
-
-    def _require_serving(self) -> None:
-        primary = self._pools[PRIMARY].node
-        if not self._tasks or not primary.lifecycle.takes_work:
-            raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
-
     def _list_opened_dirs(self) -> list[Path]:
         directories: list[Path] = []
         for pool in self._pools.values():
@@ -324,90 +221,31 @@ class Sidecar:
         nodes = [pool.node for pool_id, pool in self._pools.items() if pool_id.purpose.holds_kv]
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
-    async def _ensure_store(
-        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], may_grow: bool, is_only: bool = False
-    ) -> _Pool:
-        """Return the KV store pool that ``num_ranks`` ranks share. If needed, create it with their combined memory and disks.
-
-        ``rank`` is the global number of the first of those ranks.
-
-        ``num_ranks`` can be too low, because vLLM does not always report how many engines share the sidecar. So that no disk goes
-        unused, a sidecar's only store pool (``is_only``) also takes the existing disk directories of higher local ranks.
-
-        Engines of release 0.7 and earlier prefault or pin the whole store. Without ``may_grow``, it therefore has all its memory
-        when this returns.
-        """
-        if self._bucket is not None:
-            await self._bucket.wait_for_start()
-        local_rank = pool_id.local_rank
-        quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
-        config = replace(self._config, pool_bytes=self._choose_store_bytes(pool_id, num_ranks) * num_ranks, quota=quotas)
-        disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
-        if is_only and config.disk_dir:
-            further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
-            disk_dirs += takewhile(Path.is_dir, further)
-        is_new = pool_id not in self._pools
-        try:
-            pool = await self._ensure_pool(pool_id, config, disk_dirs, nodes, is_sparse=may_grow)
-            if pool.node.growth is not None and not may_grow:
-                with self._progress.track(pool_id):
-                    await pool.node.growth.complete(lambda _: self._progress.report(pool_id, f"allocating {pool.node.address}"))
-        # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
-        except MemoryUnavailableError as error:
-            hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
-            log.warning("the store cannot be created: %s: %s. %s", error.what, error.why, hint)
-            raise MemoryUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
-        if is_new and config.store_bytes == AUTO_SIZE:  # It may have shrunk.
-            self._auto_store_bytes[pool_id] = pool.node.arena_bytes // num_ranks
-        elif pool.node.arena_bytes < config.pool_bytes:
-            log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
-        return pool
-
-    def _choose_store_bytes(self, pool_id: PoolId, num_ranks: int) -> int:
-        """Return the memory of each rank in a store pool."""
-        if self._config.store_bytes != AUTO_SIZE:
-            return self._config.store_bytes
+    async def _ensure_pool(self, spec: PoolSpec) -> BasePool:
+        pool_id = spec.id
         if pool_id not in self._pools:
-            size = size_store(num_ranks, self._config.arena_dir)
-            log.info("%s takes %s of memory for each rank: %s", pool_id.name, format_size(size.nbytes), size.why)
-            self._auto_store_bytes[pool_id] = size.nbytes
-        return self._auto_store_bytes[pool_id]
-
-    async def _ensure_pool(
-        self,
-        pool_id: PoolId,
-        config: DaemonConfig,
-        disk_dirs: Sequence[Path] = (),
-        nodes: tuple[NumaNode, ...] = (),
-        *,
-        is_sparse: bool = False,
-    ) -> _Pool:
-        if pool_id not in self._pools:
-            named = replace(config, node=f"{config.node}.{pool_id.name}")
-            pool = await self._create_pool(pool_id, named, disk_dirs, nodes, is_sparse=is_sparse)
+            named = replace(spec.config, node=f"{spec.config.node}.{pool_id.name}")
+            pool = await self._create_pool(replace(spec, config=named))
             if not self._tasks:  # The sidecar began to shut down while the pool's memory was being allocated.
-                raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
+                raise PeerUnavailableError(f"{self._config.node} is stopping", where=Where(stage=Stage.ATTACH))
             self._spawn(*pool.loops)
             if pool_id.purpose.holds_kv:
                 self._drain.add(pool.node, pool.services.migration)
             await asyncio.shield(self._serve_pool(pool_id, pool))
-        return self._pools[pool_id]
+        return self._nodes[pool_id]
 
-    async def _create_pool(
-        self,
-        pool_id: PoolId,
-        config: DaemonConfig,
-        disk_dirs: Sequence[Path] = (),
-        nodes: tuple[NumaNode, ...] = (),
-        *,
-        is_sparse: bool = False,
-    ) -> _Pool:
-        name = pool_id.name
-        purpose = pool_id.purpose
+    async def _register_rank(self, request: OpenRank, pool_id: PoolId) -> None:
+        pool = self._pools[pool_id]
+        await self._connector.register(request, pool.node, pool.sockets.engine)
+
+    async def _create_pool(self, spec: PoolSpec) -> _Pool:
+        config = spec.config
+        name = spec.id.name
+        purpose = spec.id.purpose
         is_primary = purpose is Purpose.PRIMARY
         async with AsyncExitStack() as stack:
             sockets = stack.enter_context(closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
-            memory = stack.enter_context(closing(await self._allocate(config, nodes, purpose, is_sparse=is_sparse)))
+            memory = stack.enter_context(closing(await self._allocate(spec)))
             memory_socket = stack.enter_context(closing(MemorySocket(sockets.memory, memory.arena)))
 
             def grow(nbytes: int) -> int:
@@ -419,17 +257,17 @@ class Sidecar:
             # A disk or object tier keeps a reference to the pool's memory, so a pool with one cannot grow or move to another NUMA
             # node.
             has_tiers = bool(config.disk_dir or config.object_url)
-            can_grow = not (has_tiers or is_sparse) and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
+            can_grow = not (has_tiers or spec.is_sparse) and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
             kind: Callable[..., BasePool] = CachePool if purpose.allocates_blocks else BasePool
             if purpose.caches_kv:
                 kind = partial(kind, order=self._order)
             if has_tiers:
-                hung = await find_hung(disk_dirs)
-                config = await _choose_disk_bytes(config, disk_dirs, hung)
+                hung = await find_hung(spec.disk_dirs)
+                config = await choose_disk_bytes(config, spec.disk_dirs, hung)
                 if not is_primary:  # The disks may still hold deleted data, so they must not open before its records are loaded.
                     await self._ordering.storage.wait_until_loaded()
                 arena = memory.arena.array
-                opening = partial(open_tiers, config, arena, stack, disk_dirs=disk_dirs, hung=hung, floors=self._bucket)
+                opening = partial(open_tiers, config, arena, stack, disk_dirs=spec.disk_dirs, hung=hung, floors=self._bucket)
                 kind = partial(
                     kind, open_tiers=lambda pool: opening(state=pool.state, gate=pool.gate, clock=pool.clock, costs=pool.costs)
                 )
@@ -439,7 +277,7 @@ class Sidecar:
                 memory.arena.size,
                 SystemClock(),
                 lambda layout, fingerprint, settled: memory.open_generation(node, layout, fingerprint, settled),
-                control="" if is_primary else rpc.with_route(self._pools[PRIMARY].node.control, name),
+                control="" if is_primary else rpc.with_route(self._nodes[PRIMARY].control, name),
                 grow=grow if can_grow else None,
                 place=lambda pci_address: grow if not has_tiers and memory.place(pci_address) else None,
                 growth=memory.growth,
@@ -469,19 +307,21 @@ class Sidecar:
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))
                 pool.loops.extend((device.run, partial(offers.run, self._connector.open_channel)))
             pool.loops.append(partial(erase_history, self._order, node.lookups))
-            self._pools[pool_id] = pool
+            self._pools[spec.id] = pool
+            self._nodes[spec.id] = node
             self._exporter.add_pool(node, node.prefetches if isinstance(node, CachePool) else None)
             self._links.memories.append(memory)
             self._stack.push_async_exit(stack.pop_all())
         return pool
 
-    async def _allocate(
-        self, config: DaemonConfig, nodes: tuple[NumaNode, ...], purpose: Purpose, *, is_sparse: bool
-    ) -> PoolMemory:
+    async def _allocate(self, spec: PoolSpec) -> PoolMemory:
+        config = spec.config
         rails = self._links.tcp_rails
-        may_shrink = purpose is Purpose.STORE and config.store_bytes == AUTO_SIZE
-        create = partial(PoolMemory, config, config.pool_bytes, self._fabric, rails, self._progress, nodes, may_shrink=may_shrink)
-        allocation = in_own_thread(partial(create, is_sparse=is_sparse, count_staging=self._count_staging_bytes))
+        may_shrink = spec.id.purpose is Purpose.STORE and config.store_bytes == AUTO_SIZE
+        create = partial(PoolMemory, config, config.pool_bytes, self._fabric, rails, self._progress, spec.nodes)
+        allocation = in_own_thread(
+            partial(create, may_shrink=may_shrink, is_sparse=spec.is_sparse, count_staging=self._count_staging_bytes)
+        )
         try:
             return await asyncio.shield(allocation)
         except asyncio.CancelledError:
@@ -503,8 +343,8 @@ class Sidecar:
         ]
         attachment: rpc.Handlers = [
             *pool.services.build_attachment_handlers(),
-            (api.OPEN_RANK, self._open_rank),
-            (api.OPEN_POOL, self._open_pool),
+            (api.OPEN_RANK, lambda request, _: self._opener.open_rank(request)),
+            (api.OPEN_POOL, lambda request, _: self._opener.open_pool(request)),
             (api.REMOVE_VALUES, self._ordering.remove_values),
         ]
         if not pool_id.purpose.holds_kv:
@@ -531,7 +371,8 @@ class Sidecar:
 
     def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
         """Pass a DaemonService call to the pool that the caller has addressed, as in ``HOST:PORT#POOL``."""
-        if (handlers := self._handlers.get(call.route) or self._handlers.get(self._shared_stores.get(call.route, "-"))) is None:
+        handlers = self._handlers.get(call.route) or self._handlers.get(self._opener.shared_stores.get(call.route, "-"))
+        if handlers is None:
             raise PeerUnavailableError(f"{self._config.node} has no pool {call.route!r}", why="its rank has not attached")
         if method not in handlers:
             raise ProtocolError(f"the pool {call.route} does not support {method}", why="the engine manages block allocation")
@@ -539,7 +380,7 @@ class Sidecar:
 
     def _serve_pull(self, route: str, pull: StorePull, ticket: Ticket | None, on_sent: OnSent) -> Awaitable[PullAnswer]:
         """Pass a peer's pull to the pool that it has addressed."""
-        name = route if route in self._handlers else self._shared_stores.get(route)
+        name = route if route in self._handlers else self._opener.shared_stores.get(route)
         for pool_id, pool in self._pools.items():
             if pool_id.name == name:
                 return pool.services.serve_pull(pull, ticket, on_sent, None if pool_id.purpose.holds_kv else self._is_moving_kv)
@@ -555,52 +396,24 @@ class Sidecar:
         return self._fallbacks.is_waiting(has_ports=all(memory.ports for memory in self._links.memories))
 
     def _announce(self) -> None:
-        self._pools[PRIMARY].node.changed.set()
+        self._nodes[PRIMARY].changed.set()
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Add sidecar-wide details to ``info``, the entry that the sidecar's first pool publishes in the directory service.
 
-        These are the rack, and any reason why RDMA, the native core, the KV store or the engine is unusable. The entry also
-        advertises the engine to routers, if this sidecar serves its rank 0 and the operator has configured its role or URL.
+        These are the rack, and any reason why RDMA, the native core, the KV store or the engine is unusable.
         """
         config = self._config
-        rank = self._first_rank
-        worker = self._pools[PRIMARY].node.worker_or_none
         causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
         info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
         info = replace(info, core_error=explain_missing_core(), loop_error=describe_failures())
         shortages = [pool.node.growth.explain() for pool in self._pools.values() if pool.node.growth is not None]
         info = replace(info, stalled_peers=self._stalls.list_stalled(), memory_error=next(filter(None, shortages), ""))
-        if not (rank and worker and worker.gives_blocks):
-            return info
-        info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
-        if rank.rank or not (config.role or config.engine_url):
-            # Only the sidecar of an engine's first rank advertises that engine to the routers. For the other ranks, set the
-            # directory entry's ``sidecar`` field, which tells routers that the pool belongs to an engine listed elsewhere. They
-            # would otherwise take it for a separate instance that is still starting.
-            return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
-        url = config.engine_url or _DEFAULT_ENGINE_PORT
-        if url == NO_ENGINE_URL:
-            url = ""
-        elif url.isdecimal():
-            address = info.endpoint.tcp if info.control.startswith("unix:") else info.control
-            url = f"http://{address.rpartition(':')[0]}:{url}"
-        return replace(info, engine=EngineInfo(rank.kind, url, rank.tp_size, replace(worker, role=config.role or worker.role)))
+        return self._opener.describe_engine(info)
 
     def _spawn(self, *loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._tasks.update(self._group.create_task(run()) for run in loops)
-
-
-async def _choose_disk_bytes(config: DaemonConfig, disk_dirs: Sequence[Path], hung: Sequence[Path]) -> DaemonConfig:
-    """Return a pool's ``config`` with a number for the size of its disk tier."""
-    follows_store = is_unset(config.disk_bytes) and config.store_bytes == AUTO_SIZE
-    if config.disk_dir is None or not (follows_store or config.disk_bytes == AUTO_SIZE):
-        return config
-    working = [path for path in disk_dirs or [config.disk_dir] if path not in hung]
-    size = await in_own_thread(partial(size_disk, working))
-    log.info("%s takes %s of disk for each rank: %s", config.node, format_size(size.nbytes), size.why)
-    return replace(config, disk_bytes=size.nbytes)
 
 
 def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
@@ -611,7 +424,3 @@ def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
         if config.store_bytes > max(memory.size, huge.free * huge.page_bytes):
             fields = logs.shown(store_bytes=config.store_bytes, available=memory.size, limit=memory.limit)
             log.warning("the memory that is free now cannot hold the store of even one rank, which will stay smaller: %s", fields)
-
-
-def _without_tiers(config: DaemonConfig) -> DaemonConfig:
-    return replace(config, disk_dir=None, object_url="", quota=())

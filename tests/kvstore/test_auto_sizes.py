@@ -90,7 +90,7 @@ def test_disk_tier_gets_its_share_of_the_drive(tmp_path, monkeypatch, free, gibi
 def test_sidecar_sizes_both_tiers_and_keeps_its_disk_when_the_drive_has_filled(tmp_path, monkeypatch):
     root = make_host(tmp_path / "host", total=64, unit=MIB)
     for size in (size_store, size_disk):
-        monkeypatch.setattr(f"kvferry.kvstore.daemon.sidecar.{size.__name__}", partial(size, root=root))
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.attachment.opener.{size.__name__}", partial(size, root=root))
     sizes = []
     for free_bytes in (128 * MIB, 0):
         mount(monkeypatch, 128 * MIB, free_bytes)

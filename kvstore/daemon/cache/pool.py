@@ -19,7 +19,6 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.tiers.costs import Backlog, CostModel, PrefetchOutcome, ReadCounters
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeState, NodeStatus
 from kvferry.stored import Reuse
 from kvferry.types import Role
@@ -45,7 +44,6 @@ class CachePool(BasePool):
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
     max_retention_seconds: float = 24 * 3600.0
     order: Order = field(default_factory=lambda: Order(SystemClock()))
-    links: KeyLinks = field(init=False)
     gate: Gate = field(init=False)
     deleter: Deleter = field(init=False)
 
@@ -58,7 +56,7 @@ class CachePool(BasePool):
         self.backlogs: WeakValueDictionary[str, Backlog] = WeakValueDictionary()
         self.replicas = 0
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
-        self.links = KeyLinks(self._is_stored)
+        self.links.is_stored = self._is_stored
         self.gate = Gate(self.state, self.order)
         self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)

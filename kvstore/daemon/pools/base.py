@@ -36,6 +36,7 @@ from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.incoming import IncomingTransfers
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers, SendObserver
 from kvferry.kvstore.pool import BlockPool, idle
+from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.pool.leftovers import Leftovers
 from kvferry.layout import Layout
 from kvferry.node import Holding, NodeInfo, NodeStatus, WorkerInfo
@@ -169,9 +170,11 @@ class BasePool:
     on_received: Callable[[KvferryError | None], None] = lambda error: None
     state: PoolState = field(init=False)
     holds: Holds = field(init=False)
+    links: KeyLinks = field(init=False)
 
     def __post_init__(self) -> None:
         self.lookups = Lookups(self.clock)
+        self.links = KeyLinks()
         self.leftovers = Leftovers()
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.state.generation.store, self.on_received)

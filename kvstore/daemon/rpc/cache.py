@@ -15,6 +15,7 @@ from kvferry.errors import InvalidRequestError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.cache.evictions import EvictionFeed
 from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
 from kvferry.kvstore.daemon.cache.leases import Leases
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
@@ -32,7 +33,6 @@ from kvferry.kvstore.daemon.replication.puller import Puller, SendPull
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
-from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher

@@ -29,13 +29,13 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.handoff import HandoffReport, Ticket
+from kvferry.kvstore.daemon.cache.admin import BlocksService
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
 from kvferry.kvstore.daemon.membership.announcer import Announcer
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.replication.puller import SendPull
-from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
@@ -76,7 +76,7 @@ class PoolServices:
             (api.GET_STATUS, self._get_status),
             (api.REVOKE_GRANT, self._revoke_grant),
             (api.DRAIN, lambda request, call: drain.ask(request.timeout_seconds, call.peer)),
-            *BlocksService(self._node, self._keeper).handlers(),
+            *self._build_blocks_service().handlers(),
             *(self._cache.daemon_handlers if self._cache else ()),
         ]
 
@@ -123,6 +123,20 @@ class PoolServices:
         """End the worker's session and withdraw from the directory."""
         self._stop_serving()
         await self._announcer.withdraw()
+
+    def _build_blocks_service(self) -> BlocksService:
+        node = self._node
+        cache = node if isinstance(node, CachePool) else None
+        return BlocksService(
+            self._keeper,
+            state=node.state,
+            lookups=node.lookups,
+            links=node.links,
+            disk=cache.disk if cache else None,
+            objects=cache.objects if cache else None,
+            deleter=cache.deleter if cache else None,
+            pending_writes=cache.pending_writes if cache else None,
+        )
 
     def _describe(self) -> NodeInfo:
         info = self._node.describe()

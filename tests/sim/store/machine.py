@@ -246,7 +246,7 @@ class Machine:
             (sidecar, "open_directory", lambda *_, **__: self.directory),
             (sidecar, "connect_ahead", _Stub().run),
             (sidecar, "_warn_if_store_cannot_fit", lambda _: None),
-            (sidecar, "find_nodes", lambda *_, **__: ()),
+            (sys.modules.get("kvferry.kvstore.daemon.attachment.opener", sidecar), "find_nodes", lambda *_, **__: ()),
             (sidecar, "find_expected_ports", lambda _: ()),
             (sidecar, "SystemRandom", lambda: random),
             (base, "DoorbellReader", self._open_doorbell),

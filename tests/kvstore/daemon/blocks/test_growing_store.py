@@ -166,7 +166,7 @@ def test_store_uses_only_what_the_nics_have_registered(host, start_sidecar, conn
 def test_three_engines_that_start_at_once_on_one_gpu_end_at_half_of_the_host(host, start_sidecar, tmp_path, monkeypatch, caplog):
     host.total = 64 * MIB
     root = make_host(tmp_path / "host", total=64, num_gpus=1, unit=MIB)
-    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.size_store", partial(size_store, root=root))
+    monkeypatch.setattr("kvferry.kvstore.daemon.attachment.opener.size_store", partial(size_store, root=root))
     caplog.set_level("INFO", "kvferry.kvstore.daemon.blocks.growth")
     sidecars = [start_sidecar(store_bytes="auto") for _ in range(3)]
     host.may_grow.clear()

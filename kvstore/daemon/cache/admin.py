@@ -1,4 +1,4 @@
-"""DaemonService handlers for inspecting, pinning and evicting cached prefixes. Changes go to the audit log."""
+"""Carries out an operator's commands to inspect, pin and evict cached prefixes. Changes go to the audit log."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import logging
 from collections.abc import Sequence
 from itertools import takewhile
+from typing import TYPE_CHECKING
 
 from kvferry.common import logs
 from kvferry.common.protocol.extra_keys import may_have_extras
@@ -13,8 +14,11 @@ from kvferry.control import EvictPrompt, FindBlocks, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
-from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.blocks.lookups import Lookups
+from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
+from kvferry.kvstore.daemon.cache.deleter import Deleter
+from kvferry.kvstore.daemon.pools.state import PoolState
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of
@@ -27,6 +31,9 @@ from kvferry.proto.codec import api, rpc
 from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
 from kvferry.types import RequestId
 
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+
 __all__ = ["BlocksService", "Catalog"]
 
 audit = logging.getLogger("kvferry.audit")
@@ -37,13 +44,27 @@ _EVICTION_BLOCKS = 1024  # Evicting this many takes about a millisecond.
 class BlocksService:
     """Serves ``kvferry blocks`` for one pool. The handlers raise PeerUnavailableError until the first worker has attached."""
 
-    def __init__(self, node: BasePool, keeper: Keeper | None = None) -> None:
-        self._node = node
+    def __init__(
+        self,
+        keeper: Keeper | None = None,
+        *,
+        state: PoolState,
+        lookups: Lookups,
+        links: KeyLinks,
+        disk: DiskTier | None,
+        objects: ObjectTier | None,
+        deleter: Deleter | None,
+        pending_writes: PendingWrites | None,
+    ) -> None:
         self._keeper = keeper
+        self._state = state
+        self._lookups = lookups
+        self._links = links
+        self._disk = disk
+        self._objects = objects
+        self._deleter = deleter
+        self._pending_writes = pending_writes
         self._batch_pins = BatchPins()
-        cache = node if isinstance(node, CachePool) else None
-        self._pending_writes = cache.pending_writes if cache else None
-        self._disk, self._objects, self._links = (cache.disk, cache.objects, cache.links) if cache else (None, None, KeyLinks())
 
     def handlers(self) -> rpc.Handlers:
         return [
@@ -57,17 +78,17 @@ class BlocksService:
         ]
 
     async def get_lookups(self, request: RequestId, _: rpc.Call) -> tuple[Lookup, ...]:
-        return self._node.lookups.of(request)
+        return self._lookups.of(request)
 
     async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
         if not wanted.min_age_seconds:  # Peers ask this before each read, with thousands of keys.
             if wanted.disk and self._pending_writes is not None:
                 await self._pending_writes.wait_for(wanted.keys)
-            blocks = self._node.last_generation.store.find(wanted.keys)
+            blocks = self._state.last_generation.store.find(wanted.keys)
             on_disk = (self._index() if wanted.disk else None) or ()
             missing = (index for index, block in enumerate(blocks) if block is None and wanted.keys[index] not in on_disk)
             return next(missing, len(blocks))
-        ages = self._node.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
+        ages = self._state.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
         for index, age in enumerate(ages):
             if age is None or age < wanted.min_age_seconds:
                 return index
@@ -83,9 +104,7 @@ class BlocksService:
         links = self._links
         catalog = Catalog(pool, disk)
         memory = pool.stored()
-        keys = wanted.keys or (
-            await catalog.find_chain(wanted.key) if wanted.key else self._node.lookups.find_keys(wanted.request)
-        )
+        keys = wanted.keys or (await catalog.find_chain(wanted.key) if wanted.key else self._lookups.find_keys(wanted.request))
         if not keys:
             return LocatedBlocks()
         return LocatedBlocks(
@@ -106,7 +125,7 @@ class BlocksService:
         if wanted.tier in ("", "host"):
             maps.append(build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, now), wanted))
         if wanted.tier in ("", "disk") and disk is not None:
-            tenants = {tenant_of(use.namespace): use.namespace for use in self._node.lookups.uses()}
+            tenants = {tenant_of(use.namespace): use.namespace for use in self._lookups.uses()}
             maps.append(build_map("disk", disk.slots, lambda records: describe_records(records, tenants), wanted))
         return tuple(maps)
 
@@ -116,7 +135,7 @@ class BlocksService:
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
             if pin := wanted.pin:
-                store = self._node.last_generation.store
+                store = self._state.last_generation.store
                 blocks = store.ask(lambda pool, _: self._batch_pins.pin(pool, key, wanted.earlier_batches, pin))
             else:
                 blocks = await self._unpin(key, wanted.earlier_batches)
@@ -139,7 +158,7 @@ class BlocksService:
         catalog = Catalog(pool, self._index())
         first = await catalog.find_evictable(key) if key or not wanted.keys else None
         firsts = [first, *wanted.keys] if first else wanted.keys
-        extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
+        extras = await catalog.find_extras(firsts) if may_have_extras(self._state.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
         blocks = await self._evict_in_pieces(catalog, keys, keep_disk=wanted.keep_disk)
         if self._keeper:
@@ -169,12 +188,12 @@ class BlocksService:
         # The disk tier deletes its copy of a block that is evicted explicitly. To keep the disk copies, report this eviction as
         # caused by memory pressure (``Removal.NEEDED``).
         if keep_disk:
-            return self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
-        return await self._node.deleter.delete(keys) if isinstance(self._node, CachePool) else 0
+            return self._state.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
+        return await self._deleter.delete(keys) if self._deleter else 0
 
     async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
         """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""
-        num_blocks, released = self._node.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
+        num_blocks, released = self._state.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
         forgotten = [key for key in released if self._keeper and self._keeper.forget(key)]
         if num_blocks:
             return num_blocks
@@ -186,7 +205,7 @@ class BlocksService:
 
         Callers may look up blocks, but must not iterate over its dictionaries, which other threads may change.
         """
-        return self._node.last_generation.store.ask(lambda pool, now: (pool, now))
+        return self._state.last_generation.store.ask(lambda pool, now: (pool, now))
 
     def _index(self) -> DiskIndex | None:
         return self._disk.index() if self._disk else None

@@ -10,8 +10,8 @@ import pytest
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.rpc import evictions as evictions_module
-from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
+from kvferry.kvstore.daemon.cache import evictions as evictions_module
+from kvferry.kvstore.daemon.cache.evictions import EvictionFeed
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool
