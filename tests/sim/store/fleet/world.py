@@ -17,6 +17,7 @@ from tests.sim.store.fleet.erasing import check_scrubbed, erase_under_faults
 from tests.sim.store.fleet.events import Events
 from tests.sim.store.fleet.full_directory import fill_directory, make_room
 from tests.sim.store.fleet.members import FleetClient, FleetHost, MooncakeProgram, Place
+from tests.sim.store.fleet.new_items import check_new_item_is_found
 from tests.sim.store.fleet.plan import ROOMY_BLOCKS
 from tests.sim.store.fleet.traffic import Traffic
 from tests.sim.store.run import Run
@@ -98,6 +99,8 @@ class FleetWorld(Run):
         await self._check_holds()
         if self.machine.bucket.objects and self.plan.has_chains and not self.violations:
             await erase_under_faults(self)
+        else:
+            await check_new_item_is_found(self)
 
     async def _play_round(self):
         random = self.random
