@@ -115,7 +115,7 @@ async def test_kv_is_handed_off_between_two_vllm_versions(deployment, tmp_path, 
         await prefill.generate(prompts, max_tokens=1)
 
         async def reads_the_other_store():
-            """A sidecar reports its blocks to the directory every second, so the first prompts may miss."""
+            """A stalled machine can delay a report to the directory, so the first prompts may miss."""
             prompt = prompts.pop()
             assert await decode.generate([prompt]) == expected_tokens(model, [prompt])
             await asyncio.sleep(0.5)

@@ -86,6 +86,29 @@ async def test_engine_hits_a_prefix_that_only_its_peer_has_computed(engines: tup
         await eventually(lambda one=one: all_free(one.store), "free")  # type: ignore[misc]
 
 
+async def count_recomputed(first: Engine, second: Engine, seed: int, num_outputs: int) -> int:
+    """Send a turn to ``first`` and the next to ``second``. Return the tokens of full blocks that both have computed."""
+    tokens = prompt(15 * BLOCK, seed)
+    response = await first.ask(tokens, num_outputs)
+    history = [*tokens, *response.tokens]
+    next_turn = await second.ask([*history, *prompt(15, seed + 1000)], 1)
+    return (len(history) - 1) // BLOCK * BLOCK - next_turn.num_cached
+
+
+async def test_next_turn_on_a_peer_computes_only_what_is_new(engines: tuple[Stored, Stored]) -> None:
+    """A stalled machine may rightly cause a miss, so this has many tries. With periodic reports, each of them fails."""
+    first, second = (each.engine for each in engines)
+    seeds = itertools.count(100)
+    tries = []
+    for _ in range(20):
+        # A short response ends before its prompt is in the store, and the long one fills another block.
+        tries.append([await count_recomputed(first, second, next(seeds), num_outputs) for num_outputs in (1, BLOCK + 1, 1)])
+        if not any(tries[-1]):
+            return
+        await asyncio.sleep(2.0)  # A sidecar batches its reports until it has been idle.
+    pytest.fail(f"the next turns recomputed this many tokens: {tries}")
+
+
 async def test_restarted_engine_hits_its_stored_blocks(engines: tuple[Stored, Stored]) -> None:
     first, _ = engines
     tokens = prompt(800, seed=10)

@@ -9,7 +9,7 @@ import json
 import os
 import uuid
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +53,7 @@ class Answer:
 
     tokens: tuple[int, ...] | None
     params: dict[str, Any] | None
+    num_cached: int = field(default=0, compare=False)  # The prompt's tokens that vLLM did not compute.
 
 
 class Engine:
@@ -182,7 +183,7 @@ class Engine:
             tokens = None if answer["tokens"] is None else tuple(answer["tokens"])
             waiting = self._waiting.pop(answer["id"], None)
             if waiting is not None and not waiting.done():
-                waiting.set_result(Answer(tokens, answer["params"]))
+                waiting.set_result(Answer(tokens, answer["params"], answer.get("num_cached", 0)))
         for future in self._waiting.values():
             future.set_exception(AssertionError(f"the engine has ended: {self.log.read_text()[-4000:]}"))
 

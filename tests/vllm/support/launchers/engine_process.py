@@ -78,6 +78,7 @@ def main() -> None:
                     "id": output.request_id,
                     "tokens": list(output.outputs[0].token_ids),
                     "params": output.kv_transfer_params,
+                    "num_cached": output.num_cached_tokens,
                 }
                 print(json.dumps(answer), file=answers)
         if not outputs:
