@@ -26,6 +26,7 @@ from kvferry.kvstore.daemon.addresses import complete_addresses
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.names import reserve_name
 from kvferry.kvstore.daemon.sidecar import Sidecar
+from kvferry.transfer.exchange.loop import ChannelLoop
 
 __all__ = ["run", "serve"]
 
@@ -55,7 +56,8 @@ def _run_named(config: DaemonConfig) -> int:
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (max_locked, max_locked))
     gc.freeze()  # Exempt start-up objects from garbage collection. Traversing every module would stall all hand-offs.
-    asyncio.run(_serve_until_signalled(config))
+    with asyncio.Runner(loop_factory=ChannelLoop) as runner:
+        runner.run(_serve_until_signalled(config))
     return 0
 
 
@@ -86,7 +88,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
             if config.ready_fd is not None:
                 with contextlib.suppress(OSError):  # Writing to --ready-fd fails if the supervisor has stopped waiting.
                     os.write(config.ready_fd, b"\n")
-            # Wait for a signal or the end of a drain. asyncio.run cancels whichever task remains.
+            # Wait for a signal or the end of a drain. The runner cancels whichever task remains.
             waiting = [asyncio.create_task(event.wait()) for event in (stop, node.drained)]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             log.info("stopping")

@@ -10,8 +10,9 @@ grant and requests KV for it, and a *push* is one transfer into that grant. A *p
 heads of a layer, instead of whole blocks. A *direct path* goes from GPU to GPU, and a *probe* verifies one by requesting a known
 test pattern.
 
-``messages`` defines what ranks and sidecars send each other over a ``channel``. ``actions`` gives each request a type, and
-``kinds`` has the rules that differ between vLLM and kvferry's Python client.
+``messages`` defines what ranks and sidecars send each other over a ``channel``, which a sidecar's ``loop`` reads ahead of its
+other work. ``actions`` gives each request a type, and ``kinds`` has the rules that differ between vLLM and kvferry's Python
+client.
 
 Each side has a state machine without I/O: ``offers`` matches requests with a prefill rank's offers, after ``reading`` has located
 the requested pages and ``sources`` has chosen how to read them. ``fills`` tracks a decode rank's grants. The ``driver`` executes

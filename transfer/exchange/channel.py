@@ -17,6 +17,7 @@ import msgspec
 
 from kvferry.errors import KvferryError
 from kvferry.transfer import native
+from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.transfer.exchange.messages import FromRank, Hello, Message, Ping
 from kvferry.transfer.protocol.authentication import Cipher
 from kvferry.transfer.protocol.wire import error_fields, read_error
@@ -35,6 +36,8 @@ _READ_BYTES = 64 << 10
 _LAST = int(socket.MSG_NOSIGNAL)
 _MORE = int(socket.MSG_NOSIGNAL | socket.MSG_MORE)
 _MAX_HELLO_BYTES = 4096
+# A shorter message is decoded in less time than a cache of decoded messages takes.
+_MIN_SHARED_BYTES = 512
 _PING_SECONDS = 2.0
 _MAX_MISSED_PINGS = 3
 
@@ -91,7 +94,7 @@ class Channel:
         self._sock = sock
         self._write, self._read = _bind_calls(sock)
         self._decode_frame = _get_decoder(kinds).decode
-        self._decode_short_frame = _decode_from_rank if kinds == FromRank else self._decode_frame
+        self._decode_shared_frame = _decode_from_rank if kinds == FromRank else self._decode_frame
         self._on_messages = on_messages
         self._on_close = on_close
         self._cipher = cipher
@@ -101,7 +104,8 @@ class Channel:
         self._backlog = bytearray()
         self._received = bytearray()
         self.is_open = True
-        self._loop.add_reader(sock.fileno(), self.read)
+        add_reader = self._loop.add_urgent_reader if isinstance(self._loop, ChannelLoop) else self._loop.add_reader
+        add_reader(sock.fileno(), self.read)
 
     def send(self, messages: Iterable[Message], has_more: bool = False) -> None:
         """Send messages in one write. A failure is not raised, but closes the channel and calls ``on_close``.
@@ -191,7 +195,10 @@ class Channel:
                 raise ValueError(f"a frame has {size} bytes")
             if len(received) < (end := 4 + size):
                 break
-            messages.append((self._decode_frame if size > _READ_BYTES else self._decode_short_frame)(bytes(received[4:end])))
+            if _MIN_SHARED_BYTES <= size <= _READ_BYTES:
+                messages.append(self._decode_shared_frame(bytes(received[4:end])))
+            else:
+                messages.append(self._decode_frame(received[4:end]))
             del received[:end]  # This deletion is cheap, because a bytearray drops its leading bytes without moving the rest.
         return messages
 
