@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
-from typing import Protocol
+from typing import Protocol, cast
 
 from msgspec.structs import replace
 
@@ -47,6 +47,8 @@ __all__ = ["DataPlane", "Exchange", "OnPushed", "Push", "RankPort", "Run", "name
 log = logging.getLogger(__name__)
 
 _FOR_FILLS = (Fill, Cancel)
+# For this long after a request, its offer's release waits. That outlasts a short hand-off, and is shorter than an engine's step.
+_RELEASE_DELAY_SECONDS = 0.005
 
 OnPushed = Callable[[HandoffReport | None, KvferryError | None], None]
 Run = Callable[..., None]
@@ -145,7 +147,7 @@ class Exchange:
     ) -> None:
         self.holds: tuple[HeldLoad, ...] = ()
         self.held_since: dict[RequestId, float] = {}
-        self.offers = OfferTable(address, layout, max_staged)
+        self.offers = OfferTable(address, layout, max_staged, self._respond)
         self.fills = fills.FillTable()
         self._num_shards = num_shards
         self._plane = plane
@@ -161,6 +163,7 @@ class Exchange:
         self._cancellers: dict[tuple[int, int], Callable[[], object]] = {}
         self._ticker = ticker or Ticker()
         self._is_ticking = False
+        self._delays_releases = False
         self._error: KvferryError | None = None
 
     def receive(self, messages: Iterable[FromRank]) -> None:
@@ -220,6 +223,10 @@ class Exchange:
         self._replies[call] = reply
         self._serial.run(self._step_offers, action)
         self._keep_ticking()
+        if call in self._pushes and not (self._delays_releases or announces_more(request)):
+            # The timer starts here because the event loop is awake. The thread that ends the transfer would have to wake it.
+            self._delays_releases = True
+            self._loop.call_later(_RELEASE_DELAY_SECONDS, self._serial.run, self._end_release_delay)
         return partial(_cancel, weakref.ref(self), call, request)
 
     def _step_messages(self, messages: Iterable[FromRank]) -> None:
@@ -242,31 +249,29 @@ class Exchange:
             self._execute_fills(commands)
 
     def _execute_offers(self, commands: Iterable[sends.Command]) -> None:
+        # Comparing types is several times faster than a match statement, which asks each class whether it has the instance.
         for command in commands:
-            match command:
-                case sends.StartPush():
-                    on_end = partial(self._serial.run, self._end_push, command)
-                    if command.path is DevicePath.NIXL:
-                        exposed = self.offers.exposed.get(command.view)
-                        push: Push = self._loans.lend(command, exposed, self._replies[command.call], on_end)
-                    else:
-                        push = self._plane.start_push(command, on_end, self._serial.run)
-                    self._pushes[command.call] = push
-                    push.feed(command.num_layers)
-                case sends.Respond():
-                    call = command.call
-                    answer = command.answer
-                    (self._replies.pop(call) if answer.promised is None else self._replies[call])(answer)
-                case Released():
-                    self._outbox.append(command)
-                case sends.Record():
-                    self._plane.record(command)
-                case sends.FeedPush(call, num_layers):
-                    self._pushes[call].feed(num_layers)
-                case sends.AbortPush(call, error):
-                    self._pushes.pop(call).abort(error)
-                case _:
-                    self._outbox.append(command)
+            if type(command) is sends.StartPush:
+                on_end = partial(self._serial.run, self._end_push, command)
+                if command.path is DevicePath.NIXL:
+                    exposed = self.offers.exposed.get(command.view)
+                    push: Push = self._loans.lend(command, exposed, self._replies[command.call], on_end)
+                else:
+                    push = self._plane.start_push(command, on_end, self._serial.run)
+                self._pushes[command.call] = push
+                push.feed(command.num_layers)
+            elif type(command) is sends.Record:
+                self._plane.record(command)
+            elif type(command) is sends.FeedPush:
+                self._pushes[command.call].feed(command.num_layers)
+            elif type(command) is sends.AbortPush:
+                self._pushes.pop(command.call).abort(command.error)
+            else:
+                self._outbox.append(cast("ToRank", command))
+
+    def _respond(self, call: int, answer: Answer) -> None:
+        reply = self._replies.pop(call) if answer.promised is None else self._replies[call]
+        reply(answer)
 
     def _end_push(self, order: sends.StartPush, report: HandoffReport | None, error: KvferryError | None) -> None:
         if order.path is DevicePath.RDMA and report is not None:
@@ -281,33 +286,33 @@ class Exchange:
         self._step_offers(sends.PushEnded(order.call, report, error))
 
     def _execute_fills(self, commands: Iterable[fills.Command]) -> None:
-        run = self._serial.run
         for command in commands:
-            match command:
-                case fills.OpenGrant():
-                    fill = command.fill
-                    wanted = command.wanted
-                    path = command.path
-                    on_open = partial(run, self._open_grant, fill)
-                    on_end = partial(run, self._end_grant, fill)
-                    if path is DevicePath.STAGED:
-                        on_progress = partial(run, self._take_progress, fill) if command.reports_progress else None
-                        self._revokers[fill] = self._plane.open_grant(wanted, on_open, on_end, on_progress=on_progress)
-                    elif path is DevicePath.NIXL:
-                        self._revokers[fill] = self._loans.open_grant(
-                            wanted, on_open, on_end, self.offers.exposed.get(command.view)
-                        )
-                    else:
-                        self._revokers[fill] = self._plane.open_grant(wanted, on_open, on_end, on_device=True, view=command.view)
-                case fills.StartCall(fill, source, address, request, ticket):
-                    reply = partial(run, self._take_answer, fill, source)
-                    self._cancellers[fill, source] = self._plane.call(address, request, ticket, reply)
-                case fills.RevokeGrant(fill):
-                    self._revokers[fill]()
-                case fills.CancelCall(fill, source):
-                    self._cancellers.pop((fill, source))()
-                case _:
-                    self._outbox.append(command)
+            if type(command) is Answer:
+                self._outbox.append(command)
+            elif type(command) is fills.OpenGrant:
+                self._revokers[command.fill] = self._start_grant(command)
+            elif type(command) is fills.StartCall:
+                reply = partial(self._serial.run, self._take_answer, command.fill, command.source)
+                cancel = self._plane.call(command.address, command.request, command.ticket, reply)
+                self._cancellers[command.fill, command.source] = cancel
+            elif type(command) is fills.RevokeGrant:
+                self._revokers[command.fill]()
+            elif type(command) is fills.CancelCall:
+                self._cancellers.pop((command.fill, command.source))()
+            else:
+                self._outbox.append(cast("ToRank", command))
+
+    def _start_grant(self, order: fills.OpenGrant) -> Callable[[], object]:
+        """Start opening a grant, and return the function that revokes it."""
+        run = self._serial.run
+        on_open = partial(run, self._open_grant, order.fill)
+        on_end = partial(run, self._end_grant, order.fill)
+        if order.path is DevicePath.STAGED:
+            on_progress = partial(run, self._take_progress, order.fill) if order.reports_progress else None
+            return self._plane.open_grant(order.wanted, on_open, on_end, on_progress=on_progress)
+        if order.path is DevicePath.NIXL:
+            return self._loans.open_grant(order.wanted, on_open, on_end, self.offers.exposed.get(order.view))
+        return self._plane.open_grant(order.wanted, on_open, on_end, on_device=True, view=order.view)
 
     def _open_grant(self, fill: int, ticket: Ticket) -> None:
         self._step_fills(fills.GrantOpened(fill, ticket))
@@ -325,10 +330,23 @@ class Exchange:
         self._step_fills(fills.Answered(fill, source, answer))
 
     def _flush(self) -> None:
-        if self._outbox:
+        if self._outbox and not (self._delays_releases and self._may_outbox_wait()):
             messages = self._outbox
             self._outbox = []
             self._rank.send(messages)
+
+    def _may_outbox_wait(self) -> bool:
+        """Return whether the outbox has only a release that the rank does not wait for.
+
+        Waking the rank would delay the confirmations of the other ranks, and take a core from a decode instance on this host.
+        The rank does wait if its caller wants the reports, or if another hand-off may need the staging slots.
+        """
+        message, *others = self._outbox
+        is_routine = type(message) is Released and message.error is None and not message.reports
+        return is_routine and not others and self.offers.is_empty and self.fills.is_empty
+
+    def _end_release_delay(self) -> None:
+        self._delays_releases = False  # The flush that follows each step sends the release.
 
     def _keep_ticking(self) -> None:
         if not self._is_ticking and self._has_deadlines():

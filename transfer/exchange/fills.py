@@ -173,22 +173,22 @@ class FillTable:
         Raises ProtocolError if the rank has broken the protocol.
         """
         self._commands = []
-        if isinstance(event, Fill):
+        if type(event) is Fill:
             self._start(event, now)
-        elif isinstance(event, GrantOpened):
+        elif type(event) is GrantOpened:
             self._open(self._fills[event.fill], event.ticket)
-        elif isinstance(event, GrantEnded):
+        elif type(event) is GrantEnded:
             self._end_grant(self._fills[event.fill], event.error)
-        elif isinstance(event, Answered):
+        elif type(event) is Answered:
             # Ignore a prefill rank's response, or a cancellation, if the KV transfer that it refers to has already ended.
             if (fill := self._fills.get(event.fill)) and event.source in fill.pending:
                 self._take_answer(fill, event.source, event.answer)
-        elif isinstance(event, Arrived):
+        elif type(event) is Arrived:
             if (fill := self._fills.get(event.id)) and fill.state is FillState.RECEIVING:
                 self._report_progress(fill, event)
-        elif isinstance(event, Cancel) and (fill := self._fills.get(event.id)):
+        elif type(event) is Cancel and (fill := self._fills.get(event.id)):
             self._fail(fill, CancelledByCallerError("the load was aborted", where=WHERE))
-        elif isinstance(event, Tick):
+        elif type(event) is Tick:
             for fill in [fill for fill in self._fills.values() if fill.deadline <= now]:
                 self._fail(fill, DeadlineExceededError("the hand-off timed out", where=WHERE, why="a source did not answer"))
         return self._commands

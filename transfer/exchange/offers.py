@@ -31,6 +31,7 @@ from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import (
     Cancelled,
     Command,
+    OnResponse,
     PushEnded,
     SendState,
     Tick,
@@ -52,15 +53,18 @@ class OfferTable:
     """Tracks the prompts whose KV the prefill rank at ``address`` can send (its offers), and the requests for them.
 
     The rank's pool has ``layout``. The rank copies at most ``max_staged`` blocks from its GPU to host memory at a time.
+
+    If ``respond`` is given, it gets each response as soon as that is decided, and no ``Respond`` command is returned. The peer
+    then does not wait while the offer is closed and reported. It must not call this table.
     """
 
-    def __init__(self, address: NodeAddress, layout: Layout, max_staged: int) -> None:
+    def __init__(self, address: NodeAddress, layout: Layout, max_staged: int, respond: OnResponse | None = None) -> None:
         # Records the GPU-to-GPU transports (RDMA, NIXL) by which peers can read the rank's KV cache. There is one entry for each
         # separately exported set of cache arrays. An ordinary cache has only entry 0.
         self.exposed: dict[int, m.Exposed] = {}
         self._address = address
         self._block_tokens = layout.block_tokens
-        self._outbox = Outbox()
+        self._outbox = Outbox(respond)
         self._names = Names()
         self._device_failures = DeviceFailures()
         staging = StagingJobs(self._outbox)

@@ -5,7 +5,7 @@ Pure (no I/O).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum, auto
 from typing import TypeAlias
 
@@ -98,6 +98,10 @@ class Tick(Struct, frozen=True):
 class Respond(Struct, frozen=True):
     call: int
     answer: Answer
+
+
+OnResponse: TypeAlias = Callable[[int, Answer], None]
+"""Executes a :class:`Respond` command, given its fields."""
 
 
 class StartPush(Struct, frozen=True):

@@ -124,18 +124,19 @@ class _Caller:
     def _receive(self, messages: Sequence[_FromPeer]) -> None:
         cohorts: dict[RequestId, set[int]] = {}
         for message in messages:
-            if isinstance(message, Cancel):
+            if type(message) is Cancel:
                 self._cancel(message.id)
                 self._pulls.cancel(message.id)
-            elif isinstance(message, PullCall):
+            elif type(message) is PullCall:
                 self._pulls.start(message)
-            elif isinstance(message, Call):
+            elif type(message) is Call:
                 if message.id in self._calls:
                     raise ProtocolError(f"call {message.id} is already in flight")
                 cancels: list[Callable[[], object]] = []
                 self._calls[message.id] = message.request, cancels
                 self._unfinished.note(message.request, cancels)
-                cohort = cohorts.setdefault(message.request.name, set()) if _is_sent_at_once(message) else set()
+                has_cohort = len(messages) > 1 and _is_sent_at_once(message)
+                cohort = cohorts.setdefault(message.request.name, set()) if has_cohort else set()
                 cohort.add(message.id)
                 reply = partial(self._reply, message.id, cohort)
                 try:

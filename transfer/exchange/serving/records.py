@@ -18,6 +18,7 @@ from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.reading import Reading, Run
 from kvferry.transfer.exchange.sends import (
     Command,
+    OnResponse,
     Respond,
     SendState,
 )
@@ -120,11 +121,16 @@ class SendRecord(Struct, eq=False):
 
 
 class Outbox:
-    """Collects the commands that one event causes. ``now`` is the time of that event."""
+    """Collects the commands that one event causes. ``now`` is the time of that event.
 
-    def __init__(self) -> None:
+    Attributes:
+        respond: Takes a call's ID and a response to it. By default it adds a command.
+    """
+
+    def __init__(self, respond: OnResponse | None = None) -> None:
         self.now = 0.0
         self.commands: list[Command] = []
+        self.respond = respond or self._add_response
 
     def begin(self, now: float) -> list[Command]:
         """Start on the next event, and return the list that receives its commands."""
@@ -132,10 +138,10 @@ class Outbox:
         self.commands = []
         return self.commands
 
-    def respond(self, call: int, answer: Answer) -> None:
-        self.commands.append(Respond(call, answer))
-
     def notify_rank(self, offer: OfferRecord, message: m.ToRank) -> None:
         """Send the rank a message about an offer, if the offer is the rank's."""
         if not offer.is_probe:
             self.commands.append(message)
+
+    def _add_response(self, call: int, answer: Answer) -> None:
+        self.commands.append(Respond(call, answer))
