@@ -53,12 +53,13 @@ class TorchDevice(Device):
         return torch.accelerator.current_stream(self._device).record_event()
 
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
-        # Set this thread's device and stream permanently. Leaving a `with stream` block would switch back to device 0 and create
-        # a CUDA context there.
+        # Set this thread's device permanently. Leaving a `with stream` block would switch back to device 0 and create a CUDA
+        # context there.
         self.bind_thread()
         if to_host not in self._streams:
             self._streams[to_host] = self._open_stream(to_host=to_host)
         stream = self._streams[to_host]
+        previous = self._get_stream()
         self._set_stream(stream)
         try:
             with torch.inference_mode():
@@ -67,6 +68,8 @@ class TorchDevice(Device):
         except Exception:
             stream.synchronize()
             raise
+        finally:
+            self._set_stream(previous)
 
     def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:
         """Queue a copy on the current stream, with one gather or scatter per layer and run of consecutive slots."""
@@ -97,6 +100,9 @@ class TorchDevice(Device):
     def _open_stream(self, *, to_host: bool) -> Any:
         return torch.Stream(self._device)
 
+    def _get_stream(self) -> Any:
+        return torch.accelerator.current_stream(self._device)
+
     def _set_stream(self, stream: Any) -> None:
         torch.accelerator.set_stream(stream)
 
@@ -121,6 +127,9 @@ class _TorchCudaDevice(TorchDevice):
 
     def _open_stream(self, *, to_host: bool) -> Any:
         return self._cuda.Stream(self._device)
+
+    def _get_stream(self) -> Any:
+        return self._cuda.current_stream(self._device)
 
     def _set_stream(self, stream: Any) -> None:
         self._cuda.set_stream(stream)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from functools import lru_cache
 from typing import Protocol
 
 import numpy as np
 
 from kvferry.transfer import native
 from kvferry.workers.device.page_tables import PageTableBudget
-from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy, view_host_memory
+from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, PageCopy, Spans, find_bounds, view_host_memory
 
 __all__ = ["Device", "DeviceEvent", "HostDevice"]
 
@@ -52,8 +53,8 @@ class Device(ABC):
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         """Queue a validated, non-empty copy on a side stream and return the event of its end.
 
-        One thread makes all device-to-host calls, and one makes all host-to-device calls. If this raises, no part of the copy may
-        still be running.
+        Any thread may call this, and keeps its current stream. Each direction has one copy at a time. If this raises, no part of
+        the copy may still be running.
         """
 
     @abstractmethod
@@ -91,11 +92,15 @@ class _FinishedEvent:
         pass
 
 
-def _view_extents(addresses: Indices, sizes: Indices) -> tuple[Bytes, Indices]:
-    """Return the host memory that spans some extents, and their offsets in it."""
-    start = int(addresses.min())
-    offsets = addresses - start
-    return view_host_memory(start, (int((offsets + sizes).max()),)), offsets
+@lru_cache(256)
+def _view_sides(geometry: Geometry) -> tuple[Bytes, Bytes, Spans]:
+    """Return the host memory that spans all blocks, that which spans all slots, and a block's ranges as offsets in those."""
+    spans = geometry.spans
+    device_start, device_end = find_bounds(spans.device, spans.device_strides, spans.sizes, geometry.num_blocks)
+    host_start, host_end = geometry.host_bounds
+    device = view_host_memory(device_start, (device_end - device_start,))
+    host = view_host_memory(host_start, (host_end - host_start,))
+    return device, host, spans._replace(device=spans.device - device_start, host=spans.host - host_start)
 
 
 class HostDevice(Device):
@@ -111,14 +116,16 @@ class HostDevice(Device):
         return _FinishedEvent()
 
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
-        device, host, sizes = copy.build_extents()
-        if len(sizes):
-            target, source = (host, device) if to_host else (device, host)
-            dst, dst_offsets = _view_extents(target, sizes)
-            src, src_offsets = _view_extents(source, sizes)
-            num_threads = 1 if to_host else int(sizes.sum()) // _MIN_THREAD_BYTES
-            num_threads = min(num_threads, self.max_upload_threads) if num_threads > 1 else 1
-            native.copy(dst, src, dst_offsets, src_offsets, sizes, num_threads)
+        if len(copy.blocks):
+            geometry = copy.measure()
+            device, host, spans = _view_sides(geometry)
+            device_offsets, host_offsets, sizes = spans.build_extents(copy.blocks, copy.slots)
+            if to_host:
+                native.copy(host, device, host_offsets, device_offsets, sizes, 1)
+            else:
+                num_threads = len(copy.blocks) * geometry.block_bytes // _MIN_THREAD_BYTES
+                num_threads = min(num_threads, self.max_upload_threads) if num_threads > 1 else 1
+                native.copy(device, host, device_offsets, host_offsets, sizes, num_threads)
         return _FinishedEvent()
 
     def pin(self, memory: Bytes) -> None:

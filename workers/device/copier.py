@@ -3,12 +3,15 @@
 A copy enters its side stream only once the event that it depends on has completed. Waiting inside the stream instead would hold
 up the copies behind it for a whole prefill step, and the copy could no longer be cancelled.
 
+A small upload may be queued by the caller's thread, because waking another thread would take about as long as the copy.
+
 The device copies a block directly if all its host pages are pinned. Other blocks pass through ``bounce`` buffers.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,14 +20,21 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.priority import go_first
 from kvferry.errors import InternalError
 from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.bounce import PageBouncer
-from kvferry.workers.device.pages import Bytes, PageCopy
+from kvferry.workers.device.pages import Bytes, Geometry, PageCopy
 from kvferry.workers.device.pinning import PinnedRange, StoreMemory
 from kvferry.workers.session.tasks import await_or_stop
 
 __all__ = ["Copier", "finish_copy"]
+
+log = logging.getLogger(__name__)
+
+# If the cache is in host memory, queueing a copy performs it. This bounds the caller's time to about a millisecond.
+_MAX_QUEUED_BYTES = 8 << 20
+_NO_COPY = PageCopy((), (), (), ())
 
 
 class Copier:
@@ -33,13 +43,20 @@ class Copier:
     Submitting a copy returns a future, and makes ``device`` the calling thread's current device. The caller must keep the source
     and destination allocated until the future is done. The future can be cancelled until the copy starts. It fails with
     InternalError if the copy is invalid or the device fails.
+
+    With ``is_urgent``, the thread that uploads gets a higher priority than the engine's, if the kernel permits.
     """
 
-    def __init__(self, device: Device) -> None:
+    def __init__(self, device: Device, *, is_urgent: bool = False) -> None:
         self.device = device
         self._waiter = ThreadPoolExecutor(1, "kvferry-event")
-        self._threads = {True: ThreadPoolExecutor(1, "kvferry-download"), False: ThreadPoolExecutor(1, "kvferry-upload")}
+        self._threads = {
+            True: ThreadPoolExecutor(1, "kvferry-download"),
+            False: ThreadPoolExecutor(1, "kvferry-upload", go_first if is_urgent else None),
+        }
         self._copying = {True: threading.Lock(), False: threading.Lock()}
+        # The end of the latest upload that a caller has queued. It keeps no lock, so the lock's next holder waits for this.
+        self._queued_upload: DeviceEvent | None = None
         self._bouncers = {to_host: PageBouncer(device, to_host=to_host) for to_host in (True, False)}
         self._ranges_lock = threading.Lock()
         self._pinned: dict[int, PinnedRange] = {}  # The pinned ranges of host memory, by start address.
@@ -57,6 +74,31 @@ class Copier:
         """
         return self._submit(copy, after, to_host=False)
 
+    def queue_upload(self, copy: PageCopy, after: DeviceEvent) -> Future[None] | None:
+        """Like :meth:`upload`, but queue the copy on the calling thread if it is small and can start without any wait.
+
+        Return None if the copy has already ended.
+        """
+        lock = self._copying[False]
+        end = None
+        if lock.acquire(blocking=False):
+            try:
+                if self._can_queue(copy, after):
+                    end = self._queued_upload = self.device.start_copy(copy, to_host=False)
+                    if _has_succeeded(end):
+                        self._queued_upload = None
+                        return None
+            except Exception as error:  # noqa: BLE001 - the background thread meets the same error, and reports it
+                log.debug("cannot queue an upload: %s", error)
+            finally:
+                lock.release()
+        if end is None:
+            return self.upload(copy, after)
+        future: Future[None] = Future()
+        future.set_running_or_notify_cancel()
+        self._threads[False].submit(self._run, future, _NO_COPY, end, to_host=False)
+        return future
+
     def wait(self, event: DeviceEvent) -> Future[None]:
         """Return a future that is done when ``event`` has completed."""
         # Return at once if the event has completed. If querying it raises a device error, fall through: the zero-length copy
@@ -66,7 +108,7 @@ class Copier:
             if event.query():
                 (future := Future[None]()).set_result(None)
                 return future
-        return self.download(PageCopy((), (), (), ()), event)
+        return self.download(_NO_COPY, event)
 
     def start_pinning(self, memory: Bytes, store: StoreMemory | None = None) -> PinnedRange:
         """Pin host memory in the background, until it is unpinned or :meth:`close` is called. Copies may use it meanwhile.
@@ -114,16 +156,40 @@ class Copier:
     @contextmanager
     def _pause_copies(self) -> Iterator[None]:
         with self._copying[True], self._copying[False]:
+            self._wait_for_queued_upload()
             yield
+
+    def _can_queue(self, copy: PageCopy, after: DeviceEvent) -> bool:
+        """Return whether an upload is small and needs neither a wait nor a bounce buffer. The caller holds the uploads' lock."""
+        copy.validate()
+        geometry = copy.measure()
+        if not 0 < len(copy.blocks) * geometry.block_bytes <= _MAX_QUEUED_BYTES or not self._is_pinned(geometry):
+            return False
+        self.device.bind_thread()
+        return _has_succeeded(after) and (self._queued_upload is None or self._queued_upload.query())
+
+    def _wait_for_queued_upload(self) -> None:
+        """Wait until no upload is running. The caller holds the uploads' lock."""
+        if self._queued_upload is not None:
+            with suppress(RuntimeError):  # That upload's own future reports a failure.
+                self.device.bind_thread()
+                self._queued_upload.synchronize()
+            self._queued_upload = None
+
+    def _is_pinned(self, geometry: Geometry) -> bool:
+        with self._ranges_lock:
+            return any(each.has_pinned(*geometry.host_bounds) for each in self._pinned.values())
 
     def _copy(self, copy: PageCopy, *, to_host: bool) -> None:
         """Perform a validated copy. The caller holds the direction's lock, so no chunk is pinned or unpinned meanwhile."""
+        if not to_host:
+            self._wait_for_queued_upload()
+        if self._is_pinned(copy.measure()):
+            self.device.start_copy(copy, to_host=to_host).synchronize()
+            return
         with self._ranges_lock:
             ranges = list(self._pinned.values())
-        bounds = copy.measure().host_bounds
-        if any(each.has_pinned(*bounds) for each in ranges):
-            self.device.start_copy(copy, to_host=to_host).synchronize()
-        elif not ranges:
+        if not ranges:
             self._bouncers[to_host].copy(copy)
         else:
             is_pinned = _find_pinned_blocks(copy, ranges)
@@ -132,25 +198,28 @@ class Copier:
             if not is_pinned.all():
                 self._bouncers[to_host].copy(copy.select(~is_pinned))
 
+    def _run(self, future: Future[None], copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> None:
+        """Perform a copy on its direction's thread, and complete its running future."""
+        try:
+            self.device.bind_thread()
+            # This blocks only for a queued upload, because a copy runs only after its event has completed. It also raises any
+            # pending device error.
+            after.synchronize()
+            copy.validate()
+            if len(copy.blocks) and copy.device:
+                with self._copying[to_host]:
+                    self._copy(copy, to_host=to_host)
+        except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
+            future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
+        else:
+            future.set_result(None)
+
     def _submit(self, copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> Future[None]:
         future: Future[None] = Future()
 
         def run() -> None:
-            if not future.set_running_or_notify_cancel():
-                return
-            try:
-                self.device.bind_thread()
-                # This does not block, because a copy runs only after its event has completed. It is called to raise any pending
-                # device error.
-                after.synchronize()
-                copy.validate()
-                if len(copy.blocks) and copy.device:
-                    with self._copying[to_host]:
-                        self._copy(copy, to_host=to_host)
-            except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
-                future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
-            else:
-                future.set_result(None)
+            if future.set_running_or_notify_cancel():
+                self._run(future, copy, after, to_host=to_host)
 
         def run_later() -> None:
             with suppress(RuntimeError):
@@ -167,6 +236,14 @@ class Copier:
         else:
             self._waiter.submit(run_later)
         return future
+
+
+def _has_succeeded(event: DeviceEvent) -> bool:
+    """Return, without blocking, whether ``event`` has completed. Raises RuntimeError if the work before it has failed."""
+    if not event.query():
+        return False
+    event.synchronize()
+    return True
 
 
 def _find_pinned_blocks(copy: PageCopy, ranges: list[PinnedRange]) -> npt.NDArray[np.bool_]:

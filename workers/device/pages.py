@@ -137,12 +137,14 @@ class Geometry:
 
     Attributes:
         host_bounds: The lowest address of all host slots, and the address after their highest.
+        block_bytes: The size of one block's pages in all arrays.
     """
 
     spans: Spans
     num_blocks: int
     num_slots: int
     host_bounds: tuple[int, int] = (0, 0)
+    block_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,13 +152,15 @@ class PageCopy:
     """Pairs the page ``device[i][blocks[j]]`` with ``host[i][slots[j]]``, for every ``i`` and ``j``.
 
     The arrays of one side need not share an allocation, a page size or a number of rows. Pass the same array objects to every
-    copy, because their addresses and strides are cached by object identity.
+    copy, because their addresses and strides are cached by object identity. A caller that has kept their ``geometry`` may pass it
+    to skip that lookup.
     """
 
     device: Sequence[DevicePages]
     blocks: Sequence[int] | Indices
     host: Sequence[Bytes]
     slots: Sequence[int] | Indices
+    geometry: Geometry | None = None
 
     def validate(self) -> None:
         """Raise ValueError unless every page exists on both sides with the same size. Devices copy by raw address."""
@@ -175,6 +179,8 @@ class PageCopy:
         The result is cached until one of the arrays is freed. Raises ValueError if a device array and its host array differ in
         page size.
         """
+        if self.geometry is not None:
+            return self.geometry
         arrays = (*self.device, *self.host)
         key = tuple(map(id, arrays))
         if (entry := _geometries.get(key)) is None:
@@ -186,7 +192,7 @@ class PageCopy:
         """Return the copy of those blocks for which ``is_chosen`` is true."""
         blocks = np.asarray(self.blocks, np.int64)[is_chosen]
         slots = np.asarray(self.slots, np.int64)[is_chosen]
-        return PageCopy(self.device, blocks, self.host, slots)
+        return PageCopy(self.device, blocks, self.host, slots, self.geometry)
 
     def find_runs(self) -> tuple[Indices, Indices, Indices]:
         """Return the first block, first slot and length of each run in which both blocks and slots are consecutive."""
@@ -219,10 +225,16 @@ def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:
     firsts = np.flatnonzero(np.append(True, (np.diff(table[:, :4], axis=0) != table[:-1, 4:] * (1, 0, 1, 0)).any(axis=1)))
     spans = Spans._make([*table[firsts, :4].T, np.add.reduceat(table[:, 4], firsts)])
     num_slots = min(map(len, host))
-    last_slots = spans.host + (num_slots - 1) * spans.host_strides
-    host_start = np.minimum(spans.host, last_slots).min()
-    host_end = (np.maximum(spans.host, last_slots) + spans.sizes).max()
-    return Geometry(spans, min(map(len, device)), num_slots, (int(host_start), int(host_end)))
+    host_bounds = find_bounds(spans.host, spans.host_strides, spans.sizes, num_slots)
+    return Geometry(spans, min(map(len, device)), num_slots, host_bounds, int(spans.sizes.sum()))
+
+
+def find_bounds(addresses: Indices, strides: Indices, sizes: Indices, num_rows: int) -> tuple[int, int]:
+    """Return the lowest address of some arrays that have ``num_rows`` rows each, and the address after their highest."""
+    last_rows = addresses + (num_rows - 1) * strides
+    start = np.minimum(addresses, last_rows).min()
+    end = (np.maximum(addresses, last_rows) + sizes).max()
+    return int(start), int(end)
 
 
 def locate_array(pages: DevicePages) -> tuple[int, ...]:

@@ -17,15 +17,16 @@ slots without waiting for other ranks or chunks.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
 
 __all__ = ["MIN_SLOTS", "Lease", "Purpose", "SlotTable"]
 
 MIN_SLOTS = 4
 
 
-class Purpose(Enum):
+class Purpose(IntEnum):
     SEND = auto()
     RECEIVE = auto()
     PREFETCH = auto()
@@ -110,10 +111,12 @@ class SlotTable:
         """
         self._waiting.pop(lease, None)
         self._num_used[lease.purpose] -= len(lease.slots)
-        self._free += lease.slots
-        self._free.sort()
+        if lease.slots:
+            # Sort only the free slots that lie between those of the lease. There are usually none.
+            between = slice(bisect_left(self._free, lease.slots[0]), bisect_left(self._free, lease.slots[-1]))
+            self._free[between] = sorted((*self._free[between], *lease.slots))
         lease.slots = ()
-        return self._grant()
+        return self._grant() if self._waiting else []
 
     def _grant(self) -> list[Lease]:
         granted = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
-from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy, view_slots
+from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, Indices, PageCopy, view_slots
 from kvferry.workers.device.slots import Lease, Purpose, SlotTable
 
 __all__ = ["ArenaMemory", "Blocks", "Copies", "Memory", "Payload", "StagedMemory", "cut_blocks", "is_on_device", "when_copied"]
@@ -71,7 +71,7 @@ class Memory(Protocol):
     def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
         """Start copying between the cache and the staging ``slots``, once the device event ``after`` has completed.
 
-        If ``slots`` is empty, the returned futures only wait for the event.
+        If ``slots`` is empty, the returned futures only wait for the event. An upload that has already ended has no future.
         """
 
 
@@ -112,6 +112,13 @@ class _HostCopier(HostDevice):
         self._bind_thread()
 
 
+class _HostPages(NamedTuple):
+    """The staging pool as one array for each of the cache's, and the geometry of the copies between them, if they match."""
+
+    arrays: list[Bytes]
+    geometry: Geometry | None
+
+
 class StagedMemory:
     """A KV cache whose hand-offs are copied through a staging pool in the sidecar's shared memory.
 
@@ -150,21 +157,22 @@ class StagedMemory:
         self._host_copier = Copier(_HostCopier(copier.device.bind_thread)) if has_device else None
         self._pages = pages
         self._check = check
-        self._host: list[Bytes] = []
+        self._host: _HostPages | None = None
         self._waiting: dict[Lease, Callable[[], None]] = {}
 
     def use(self, arena: Bytes | None) -> None:
         """Place the staging pool at the start of the sidecar's shared memory, and pin it in the background."""
         previous = self.pool
         self.pool = None
-        self._host = []
+        self._host = None
         if previous is not None:
             self._copier.start_unpinning(previous)
         if arena is not None:
             pool = arena[: self.layout.pool_bytes]
             self._copier.start_pinning(pool)
             log.info("staging pool ready: %s", logs.shown(blocks=self.layout.blocks, bytes=pool.nbytes))
-            self._host = view_slots(pool, self.layout, split_tensors=len(self._pages) > self.layout.layers)
+            arrays = view_slots(pool, self.layout, split_tensors=len(self._pages) > self.layout.layers)
+            self._host = _HostPages(arrays, _find_geometry(self._pages, arrays))
             self.pool = pool
 
     def close(self) -> None:
@@ -194,25 +202,38 @@ class StagedMemory:
     def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
         pool = self.pool
         host = self._host
-        if pool is None or after is None:
+        if pool is None or host is None or after is None:
             raise PeerUnavailableError("the engine lost its sidecar", where=WHERE)
         if not slots:
             return [self._copier.wait(after)]
         if self._check is not None and not to_host:
-            self._check(host, slots)
-        if callable(cargo):
-            return [self._submit(copy, after, to_host) for copy in cargo(pool, slots)]
-        rows = np.atleast_2d(cargo)
-        if len(rows) == 1 or (rows == rows[0]).all():
-            return [self._submit(PageCopy(self._pages, rows[0], host, slots), after, to_host)]
-        width = len(host) // len(rows)
-        layers = [slice(layer * width, (layer + 1) * width) for layer in range(len(rows))]
-        copies = [PageCopy(self._pages[layer], row, host[layer], slots) for layer, row in zip(layers, rows, strict=True)]
-        return [self._submit(copy, after, to_host) for copy in copies]
+            self._check(host.arrays, slots)
+        copies = cargo(pool, slots) if callable(cargo) else self._pair_blocks(cargo, host, slots)
+        if to_host:
+            return [self._choose_copier(copy).download(copy, after) for copy in copies]
+        if len(copies) > 1:  # Each may be small, but together they could keep the caller for long.
+            return [self._choose_copier(copy).upload(copy, after) for copy in copies]
+        futures = [self._choose_copier(copy).queue_upload(copy, after) for copy in copies]
+        return [future for future in futures if future is not None]
 
-    def _submit(self, copy: PageCopy, after: DeviceEvent, to_host: bool) -> Future[None]:
-        copier = self._host_copier if self._host_copier and not is_on_device(copy.device[0]) else self._copier
-        return (copier.download if to_host else copier.upload)(copy, after)
+    def _pair_blocks(self, blocks: Blocks, host: _HostPages, slots: Sequence[int]) -> list[PageCopy]:
+        """Return the copies between blocks and slots: one, or one for each layer if the layers have different blocks."""
+        rows = np.atleast_2d(blocks) if isinstance(blocks, np.ndarray) else [blocks]
+        if len(rows) == 1 or (rows == rows[0]).all():
+            return [PageCopy(self._pages, rows[0], host.arrays, slots, host.geometry)]
+        width = len(host.arrays) // len(rows)
+        layers = [slice(layer * width, (layer + 1) * width) for layer in range(len(rows))]
+        return [PageCopy(self._pages[layer], row, host.arrays[layer], slots) for layer, row in zip(layers, rows, strict=True)]
+
+    def _choose_copier(self, copy: PageCopy) -> Copier:
+        return self._host_copier if self._host_copier and not is_on_device(copy.device[0]) else self._copier
+
+
+def _find_geometry(pages: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry | None:
+    try:
+        return PageCopy(pages, (), host, ()).measure()
+    except ValueError:  # The cache is always packed, or else each copy reports the mismatch.
+        return None
 
 
 def cut_blocks(blocks: Blocks, first: int, end: int) -> Blocks:

@@ -479,15 +479,19 @@ class Receiver:
             assert not callable(payload)  # noqa: S101 - a packed credit is one segment
             payload = cut_blocks(payload, first, end)
             slots = slots[first:end]
+        load = segment.load
+        if load.timer is not None:
+            load.timer.begin_upload()
         try:
-            copies = self._memory.copy(payload, slots, segment.load.after, to_host=False)
+            copies = self._memory.copy(payload, slots, load.after, to_host=False)
         except KvferryError as error:
-            self.abort(segment.load, error)
-        else:
+            self.abort(load, error)
+            copies = []
+        if copies:
             segment.uploads.append(copies)
-            if segment.load.timer is not None:
-                segment.load.timer.begin_upload()
             when_copied(copies, partial(self._run, self._end_upload, segment, copies))
+        elif load.timer is not None:
+            load.timer.end_upload()
 
     def _end_upload(self, segment: _Segment, copies: Copies, error: KvferryError | None) -> None:
         segment.uploads.remove(copies)

@@ -64,6 +64,15 @@ class Copier:
             return future
         return self._submit("upload", copy, after)
 
+    def queue_upload(self, copy, after):
+        """Some uploads end at once, like those into host memory."""
+        is_idle = after.query() and self._busy_until["upload"] <= self._loop.time()
+        if not (is_idle and self._world.is_copy_instant(self._random)):
+            return self.upload(copy, after)
+        for half in range(2):
+            self._move("upload", copy, half)
+        return None
+
     def wait(self, event):
         return self.download(PageCopy((), (), (), ()), event)
 

@@ -70,6 +70,9 @@ class HostWorld(world.World):
     def time_copy(self, rank, num_blocks, random):
         return num_blocks * rank.layout.block_bytes * _SCALE / (_COPY_RATE * 1e9)
 
+    def is_copy_instant(self, random):
+        return False
+
     def check_reports(self, spec, reports):
         for report in sorted(reports, key=lambda report: "#t" not in report.request):  # Trials come first.
             number = int(re.match(r"r(\d+)", report.request)[1])

@@ -112,6 +112,9 @@ class World:
     def time_copy(self, rank, num_blocks, random):
         return random.random() * random.choice((0.001, 0.001, 0.005))
 
+    def is_copy_instant(self, random):
+        return random.random() < 0.3
+
     def draw_cut(self):
         return self.data.chance.random() < self.data.faults.cut
 

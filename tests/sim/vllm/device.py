@@ -62,7 +62,7 @@ class Device(base.Device):
 class Copier:
     """The copier of one rank. A copy happens at one moment, some time after its event. Events are awaited in turn."""
 
-    def __init__(self, device):
+    def __init__(self, device, **_):
         self.device = device
         self._loop = device.world.loop
         self._busy_until = {True: 0.0, False: 0.0}
@@ -74,6 +74,13 @@ class Copier:
 
     def upload(self, copy, after):
         return self._submit(copy, after, to_host=False)
+
+    def queue_upload(self, copy, after):
+        """Some uploads end at once, like those into host memory."""
+        if not (after.query() and self._busy_until[False] <= self._loop.time() and self.device.random.random() < 0.3):
+            return self.upload(copy, after)
+        self._move(copy, to_host=False)
+        return None
 
     def wait(self, event):
         if event.query():
@@ -87,6 +94,14 @@ class Copier:
 
     def start_unpinning(self, _):
         pass
+
+    def _move(self, copy, *, to_host):
+        if len(copy.blocks) and copy.device:
+            if not self.device.is_mapped:
+                Violation("a copy accesses the KV cache of a sleeping engine")
+            copy.validate()
+            self.device.start_copy(copy, to_host=to_host)
+            self.device.note_copy(copy, to_host=to_host)
 
     def _submit(self, copy, after, *, to_host):
         future = Future()
@@ -108,12 +123,7 @@ class Copier:
             if has_failed:
                 future.set_exception(InternalError("cannot copy KV", why="the device has failed"))
                 return
-            if len(copy.blocks) and copy.device:
-                if not device.is_mapped:
-                    Violation("a copy accesses the KV cache of a sleeping engine")
-                copy.validate()
-                device.start_copy(copy, to_host=to_host)
-                device.note_copy(copy, to_host=to_host)
+            self._move(copy, to_host=to_host)
             future.set_result(None)
 
         if (due := _find_due(after)) > self._loop.time():

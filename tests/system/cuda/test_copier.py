@@ -111,8 +111,10 @@ def test_copies_have_streams_of_their_own_with_the_greatest_priority():
     copy = PageCopy([cache], [0], [np.zeros(cache.shape, np.uint8)], [0])
 
     def find_stream(to_host):
-        open_device(cache).start_copy(copy, to_host=to_host).synchronize()
-        return torch.cuda.current_stream()
+        device = open_device(cache)
+        device.start_copy(copy, to_host=to_host).synchronize()
+        assert torch.cuda.current_stream() == torch.cuda.default_stream(), "the thread has lost its stream"
+        return device._streams[to_host]
 
     streams = {on_new_thread(find_stream, to_host) for to_host in (True, False, True, False)}
     assert pooled.isdisjoint(stream.cuda_stream for stream in streams)

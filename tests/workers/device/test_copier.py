@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from kvferry.errors import InternalError
+from kvferry.workers.device.base import HostDevice
 from kvferry.workers.device.copier import Copier, finish_copy
 from kvferry.workers.device.pages import PageCopy
 from tests.fakes.device import POISON, EmulatedDevice
@@ -87,6 +88,51 @@ def test_invalid_copy_never_reaches_the_device(copier, device, cache, host, bloc
     with pytest.raises(InternalError, match=r"out of range|one slot per block"):
         copier.upload(PageCopy([cache], blocks, [host], slots), device.record_event()).result()
     assert not device.uploads.num_queued
+
+
+def test_small_upload_to_host_memory_ends_on_the_callers_thread(cache, host):
+    with closing(Copier(HostDevice())) as copier:
+        assert copier.pin(host)
+        assert copier.queue_upload(PageCopy([cache], [5], [host], [2]), copier.device.record_event()) is None
+        assert cache[:, 0].tolist() == [0, 0, 0, 0, 0, 9, 0, 0]
+
+
+def test_queued_upload_does_not_block_its_caller_but_holds_up_later_uploads_and_unpinning(copier, device, cache, host):
+    assert copier.pin(host)
+    after = device.record_event()
+    after.synchronize()
+    with device.uploads.paused():
+        first = copier.queue_upload(PageCopy([cache], [0], [host], [0]), after)
+        assert device.uploads.num_queued == 1
+        assert not first.cancel()
+        second = copier.queue_upload(PageCopy([cache], [1], [host], [1]), after)
+        copier.start_unpinning(host)
+        assert not wait([first, second], 0.05).done
+        assert device.uploads.num_queued == 1
+        assert device.pinned
+    assert [first.result(30), second.result(30)] == [None, None]
+    assert cache[:3, 0].tolist() == [9, 9, 0]
+
+
+@pytest.mark.parametrize("obstacle", ["kernel", "size", "unpinned", "failure"])
+def test_upload_that_could_keep_its_caller_is_left_to_the_background(copier, device, cache, host, obstacle, monkeypatch):
+    assert obstacle == "unpinned" or copier.pin(host)
+    monkeypatch.setattr("kvferry.workers.device.copier._MAX_QUEUED_BYTES", 15 if obstacle == "size" else 16)
+    device.failure = "illegal memory access" if obstacle == "failure" else None
+    threads = []
+    start_copy = device.start_copy
+    device.start_copy = lambda *args, **options: threads.append(threading.current_thread()) or start_copy(*args, **options)
+    after = device.record_event()
+    after.synchronize()
+    with device.compute.paused():
+        after = device.record_event() if obstacle == "kernel" else after
+        future = copier.queue_upload(PageCopy([cache], [5], [host], [2]), after)
+    if obstacle == "failure":
+        assert "illegal memory access" in str(future.exception(30))
+    else:
+        future.result(30)
+        assert threading.current_thread() not in threads
+        assert cache[5, 0] == 9
 
 
 def test_close_unpins_memory(copier, device, host):

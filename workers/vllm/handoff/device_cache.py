@@ -84,7 +84,7 @@ class DeviceCache:
                 why=f"the staging pool needs at least {MIN_SLOTS} blocks of {layout.block_bytes} bytes",
                 hint="Raise it in kv_connector_extra_config.",
             )
-        self.copier: Copier = primary.copier if primary else Copier(device)
+        self.copier: Copier = primary.copier if primary else Copier(device, is_urgent=True)
         self.pool_layout = choose_pool_layout(layout, num_slots, is_exported=settings.gpudirect)
         pages = [] if is_packed else memory.view_pages(layout)
         self.memory = StagedMemory(self.copier, pages, self.pool_layout, has_device=any(map(is_on_device, memory.buffers)))
