@@ -15,5 +15,6 @@ of many blocks (*segments*).
 
 The entry points are ``sender`` and ``receiver``, which talk to the sidecar through ``link``. Only ``memory`` knows where the KV
 lives. ``credits`` divides a load into segments, and ``routes`` maps decode ranks to prefill ranks. ``packing`` serves caches that
-do not line up block by block, and ``direct`` adds GPU-to-GPU transfers.
+do not line up block by block, and ``direct`` adds GPU-to-GPU transfers. ``shared_channel`` lets an idle engine's thread read the
+sidecar's messages itself.
 """

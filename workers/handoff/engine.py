@@ -22,6 +22,7 @@ from kvferry.workers.handoff.link import Link, Outbox, SidecarLink
 from kvferry.workers.handoff.memory import Memory
 from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
+from kvferry.workers.handoff.shared_channel import SharedChannel
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
 
@@ -43,6 +44,9 @@ class HandoffEngine:
         memory: Gives access to the rank's KV cache.
         layout: The layout of the sidecar's pool.
         direct: The GPU-to-GPU transports that this rank can use, if any.
+
+    Attributes:
+        shared: The current sidecar's channel, if a thread that waits for a load may read it.
     """
 
     def __init__(
@@ -59,6 +63,7 @@ class HandoffEngine:
         self._memory = memory
         self._tasks = tasks
         self._local: LocalLink | None = None
+        self.shared: SharedChannel | None = None
         self.loop = tasks.loop
         self.batch = self._outbox.serial
         self.run = self.batch.run
@@ -79,11 +84,14 @@ class HandoffEngine:
         """
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
-    def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
+    def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer, *, is_shared: bool = False) -> Link:
         """Connect this rank to its sidecar for hand-off messages, and return the connection to pass to :meth:`use`.
 
         Call this only on the event loop. If the socket directory ``pool_dir`` is None, or the sidecar is too old to accept the
         connection, a slower fallback is returned. With it, this process coordinates hand-offs and answers its peers' RPCs itself.
+
+        ``is_shared`` asks for :attr:`shared`. A rank with direct paths gets none, because their handlers call libraries that may
+        block.
         """
 
         def end_session() -> None:
@@ -93,7 +101,8 @@ class HandoffEngine:
         if pool_dir is not None:
             with suppress(OSError):
                 hello = m.Hello(attachment.attached.attachment, self._memory.max_lease)
-                link = SidecarLink(pool_dir, hello, receive, end_session)
+                serial = self.batch if is_shared and self._direct is None else None
+                link = SidecarLink(pool_dir, hello, receive, end_session, serial)
                 self._local = None
                 return link
             log.warning("hand-offs are slower because the sidecar takes no offers; upgrade it to this release")
@@ -114,6 +123,7 @@ class HandoffEngine:
         self.receiver.abort_all(error)
         self.sender.release_all(error)
         self._outbox.switch(link)
+        self.shared = link.shared if isinstance(link, SidecarLink) else None
         if self._direct is not None and link is not None:
             self.sender.expose(self._direct.start_session(has_sidecar=link is not self._local))
 

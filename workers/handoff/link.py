@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -11,6 +12,7 @@ from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, encode_frame
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import FromRank, Hello, Offer, Pages, PageState, ToRank
 from kvferry.transfer.exchange.serial import Serial
+from kvferry.workers.handoff.shared_channel import SharedChannel
 
 __all__ = ["Link", "Outbox", "SidecarLink"]
 
@@ -36,21 +38,31 @@ class SidecarLink:
     """The Unix socket channel to the sidecar's pool at ``pool_dir``.
 
     Raises OSError if the sidecar does not accept hand-off channels, as in early releases.
+
+    Attributes:
+        shared: The channel, if a waiting thread may read it too. That needs ``serial``, whose lock then orders the reads.
     """
 
     def __init__(
-        self, pool_dir: Path, hello: Hello, on_messages: Callable[[Link, list[ToRank]], None], on_close: Callable[[], None]
+        self,
+        pool_dir: Path,
+        hello: Hello,
+        on_messages: Callable[[Link, list[ToRank]], None],
+        on_close: Callable[[], None],
+        serial: Serial | None = None,
     ) -> None:
         self._marks = Marks()
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        receive = partial(on_messages, self)
         try:
             sock.connect(str(pool_dir / SOCKET_NAME))
             socket.send_fds(sock, [encode_frames([hello])], [self._marks.fd])
+            self.shared = None if serial is None else SharedChannel(sock, receive, on_close, serial)
         except OSError:
             sock.close()
             self._marks.close()
             raise
-        self._channel = channel = Channel(sock, ToRank, lambda messages: on_messages(self, messages), on_close)
+        self._channel = channel = self.shared or Channel(sock, ToRank, receive, on_close)
         self.send = channel.send
         self.revoke = self._marks.revoke
         self.disconnect = channel.disconnect

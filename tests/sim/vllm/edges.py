@@ -130,6 +130,7 @@ def replace_edges(world):
         (loads.Loads, "wait", threads.wait_for_load),
         (rpc, "connect", sockets.connect),
         (link, "socket", sockets),
+        (link, "SharedChannel", lambda *_: None),  # The simulation has no epoll.
         (link, "Marks", sockets.open_marks),
         (peers, "_open_socket", sockets.connect_peer),
         (callers.Callers, "_shake_hands", lambda *_: asyncio.get_running_loop().run_in_executor(None, lambda: None)),

@@ -137,7 +137,13 @@ class Loads:
         return bool(self._loading)
 
     def wait(self, seconds: float) -> None:
-        """Block for up to ``seconds``, until a load has ended or another thread calls :meth:`wake`."""
+        """Block for up to ``seconds``, until a load has ended or another thread calls :meth:`wake`.
+
+        If possible, this thread handles the sidecar's messages meanwhile, so that no other has to be woken for them.
+        """
+        shared = self._engine.shared
+        if shared is not None and shared.read_until(self._ended.qsize, seconds):
+            return
         try:
             outcome = self._ended.get(timeout=seconds)
         except Empty:
@@ -146,7 +152,7 @@ class Loads:
 
     def wake(self) -> None:
         """Wake the engine thread if it is waiting for a load to end. Any thread may call this."""
-        self._ended.put(None)
+        self._post(None)
 
     @property
     def has_ended(self) -> bool:
@@ -367,8 +373,13 @@ class Loads:
             exc_info = None if isinstance(error, KvferryError) else error
             log.warning("hand-off failed; recomputing the prompt: %s", fields, exc_info=exc_info)
         del self._loading[load.request]
-        self._ended.put((loading, error is None, has_failed))
+        self._post((loading, error is None, has_failed))
         if loading.prefix is not None:
             loading.prefix.ended(load.request, failed=error is not None)
         if loading.span is not None:
             loading.span.end(error, request=load.request)
+
+    def _post(self, outcome: tuple[_Loading, bool, bool] | None) -> None:
+        self._ended.put(outcome)
+        if (shared := self._engine.shared) is not None:
+            shared.wake()

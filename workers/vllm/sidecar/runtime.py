@@ -207,7 +207,8 @@ class Runtime:
             self.tasks.submit(call)
 
     def _connect(self, attachment: Attachment) -> Link:
-        return self.engine.connect(attachment, None if self.endpoint.is_direct else self.endpoint.pool_dir, self.call)
+        pool_dir = None if self.endpoint.is_direct else self.endpoint.pool_dir
+        return self.engine.connect(attachment, pool_dir, self.call, is_shared=True)
 
     def _run(self) -> None:
         go_first()

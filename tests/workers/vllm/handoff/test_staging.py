@@ -12,6 +12,9 @@ import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.errors import ConfigError
+from kvferry.transfer.exchange.channel import Channel
+from kvferry.transfer.exchange.messages import Call, Fill
+from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import StepPlan
 from kvferry.workers.vllm.settings import settings_of
@@ -86,6 +89,29 @@ async def test_kv_load_waits_for_the_compute_and_copy_streams_of_both_devices(st
             assert request not in d.poll().received
         await d.until_received(request)
         assert np.array_equal(d.kv[:, [6, 5]], p.kv[:, [2, 4]])
+
+
+@pytest.mark.parametrize(("is_early", "num_round_trips"), [(False, 1), (True, 2)])
+async def test_small_handoff_takes_few_round_trips_and_messages(start, monkeypatch, is_early, num_round_trips):
+    """A load that may precede its prefill first asks what is promised. The prefill rank is not on the path at all."""
+    p = await start(device=HostDevice())
+    d = await start(device=HostDevice())
+    p.prefill("r", [1, 2])
+    await p.until(lambda: not any(out.copying for out in p.agent.engine.sender.offers))
+    writes = []
+    send = Channel.send
+    monkeypatch.setattr(Channel, "send", lambda self, messages, *args: (writes.append(messages), send(self, messages, *args)))
+    sent_by_ranks = {p: [], d: []}
+    for rank, sent in sent_by_ranks.items():
+        link = rank.agent.engine._outbox.link
+        link.send = lambda messages, send=link.send, sent=sent: (sent.append(messages), send(messages))
+    d.load("r", [5, 6], p, early=is_early)
+    while not d.poll().received:
+        await asyncio.to_thread(d.agent.wait_for_loads)
+    assert np.array_equal(d.kv[:, [5, 6]], p.kv[:, [1, 2]])
+    assert [[type(message) for message in write] for write in sent_by_ranks[d]] == [[Fill]] * num_round_trips
+    assert not sent_by_ranks[p]
+    assert sum(isinstance(message, Call) for write in writes for message in write) == num_round_trips
 
 
 async def test_earlier_chunks_arrive_while_the_last_is_computed(start):
