@@ -178,6 +178,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.store": "kvferry.kvstore.daemon.blocks.store",
     "kvferry.kvstore.daemon.successors": "kvferry.kvstore.daemon.replication.peers",
     "kvferry.kvstore.daemon.tiers.fill": "kvferry.kvstore.daemon.blocks.slots",
+    "kvferry.kvstore.daemon.tiers.shards": "kvferry._released.shards",
     "kvferry.kvstore.daemon.tiers.slot_buffer": "kvferry.kvstore.daemon.blocks.slots",
     "kvferry.kvstore.daemon.attachment.doorbell": "kvferry.kvstore.daemon.transfers.doorbell",
     "kvferry.kvstore.daemon.attachment.push_queues": "kvferry.kvstore.daemon.transfers.push_queues",
@@ -882,6 +883,7 @@ _CLUSTER_POSITIONS: dict[str, dict[str, int]] = {
 
 # The same for the sidecar's code that took a whole pool as ``node``.
 _POOL_POSITIONS: dict[str, dict[str, int]] = {
+    "kvferry._released.shards.source": {"ShardSource": 0},
     "kvferry.kvstore.daemon.cache.admin": {"BlocksService": 0},
     "kvferry.kvstore.daemon.cache.joint_writes": {"JointWrites": 0},
     "kvferry.kvstore.daemon.links.prober": {"Prober": 1},
@@ -893,7 +895,6 @@ _POOL_POSITIONS: dict[str, dict[str, int]] = {
     "kvferry.kvstore.daemon.tiers.opening": {"open_tiers": 3},
     "kvferry.kvstore.daemon.tiers.prefetcher": {"Prefetcher": 0},
     "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": 0},
-    "kvferry.kvstore.daemon.tiers.shards.source": {"ShardSource": 0},
 }
 
 

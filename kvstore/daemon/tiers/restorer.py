@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
@@ -23,8 +23,6 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.daemon.tiers.shards.chains import Named
-from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.types import OwnerId, request_of
 
 if TYPE_CHECKING:
@@ -36,6 +34,17 @@ _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024
 _RETRY_SECONDS = 0.02
 _LEASE_SECONDS = RESTORE_SECONDS + 1.0
+
+
+class Named(NamedTuple):
+    """The inputs for computing block keys when a client identifies blocks by strings instead of token IDs.
+
+    ``names`` has one string for each leading block of the request, and ``salts`` one for each rank. A rank's key for a block is a
+    hash of the block's name and the rank's salt.
+    """
+
+    names: Sequence[str]
+    salts: Sequence[str]
 
 
 class Source(Protocol):
@@ -84,7 +93,11 @@ class Restorer:
         self._sources = sources
         self._local = local
         self._peers = peers
-        self._shards = ShardSource(state=state, order=gate.order, clock=clock, disk=disk, objects=objects)
+        self._shards = None
+        if disk is not None or objects is not None:
+            from kvferry._released.shards.source import ShardSource  # Code for earlier releases is loaded only on demand.
+
+            self._shards = ShardSource(state=state, order=gate.order, clock=clock, disk=disk, objects=objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.
@@ -214,7 +227,8 @@ class Restorer:
         # waiting for another restore of this prefix: finding shards needs the prompt's tokens, which that restore lacked if it
         # was a prefetch.
         if (
-            self._should_restore(request, stored, hits_only=hits_only)
+            self._shards is not None
+            and self._should_restore(request, stored, hits_only=hits_only)
             and await self._shards.bring(request, stored, named) > stored
         ):
             self._hold(lease, keys)

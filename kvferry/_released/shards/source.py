@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from kvferry._released.shards.chains import Chains, Named, NamedChains
+from kvferry._released.shards.ranks import Rank, Ranks
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
@@ -24,8 +26,6 @@ from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChains
-from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 
@@ -14,6 +13,7 @@ from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.control import Acquire
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.restorer import Named
 from kvferry.node import ShardFormat
 
 __all__ = ["Chains", "Named", "NamedChains"]
@@ -82,17 +82,6 @@ class Chains:
         salt = [self._weights.encode()] if self._weights else []
         work = partial(hash_prompt, request.namespace, fingerprint, self._block_tokens, *shift_prompt(tokens, salt, lookahead))
         return work() if num_tokens <= _MAX_INLINE_TOKENS else await in_own_thread(work)
-
-
-class Named(NamedTuple):
-    """The inputs for computing block keys when a client identifies blocks by strings instead of token IDs.
-
-    ``names`` has one string for each leading block of the request, and ``salts`` one for each rank. A rank's key for a block is a
-    hash of the block's name and the rank's salt.
-    """
-
-    names: Sequence[str]
-    salts: Sequence[str]
 
 
 class NamedChains(Chains):
