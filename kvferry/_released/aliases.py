@@ -754,7 +754,22 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
 
 _Members = dict[str, dict[str, str]]
 
-_POOL_MEMBERS = {"receive": "holds.receive", "require_allocator": "state.require_allocator", "sweep": "holds.sweep"}
+_POOL_MEMBERS = {
+    "generation": "state.generation",
+    "generation_or_none": "state.generation_or_none",
+    "is_engine_managed": "state.is_engine_managed",
+    "last_generation": "state.last_generation",
+    "last_worker": "state.last_worker",
+    "receive": "holds.receive",
+    "require_allocator": "state.require_allocator",
+    "serves": "state.serves",
+    "session": "state.session",
+    "session_or_none": "state.session_or_none",
+    "store_or_none": "state.store_or_none",
+    "sweep": "holds.sweep",
+    "worker": "state.worker",
+    "worker_or_none": "state.worker_or_none",
+}
 
 # "new.module": {"NewClass": {"old_member": "new_member", "method(old_parameter)": "new_parameter"}}. A new member may be a
 # dotted path. The old spellings exist under every import path, because callers also get instances from other modules.

@@ -299,7 +299,7 @@ class Sidecar:
             if purpose.caches_kv:
                 pool.loops.append(FreeMemory(node.state, self._order, node.clock, node.leftovers).run)
             if memory.growth is not None:
-                memory.growth.is_attached = lambda: node.session_or_none is not None
+                memory.growth.is_attached = lambda: node.state.session_or_none is not None
                 memory.growth.on_change = self._announce
                 pool.loops.append(memory.growth.run)
             if purpose.hands_off:

@@ -125,7 +125,7 @@ async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, read
 
 async def _fill(node: CachePool, num_blocks: int, random: Random) -> BlockKey:
     """Cache conversations that start with their tenant's system prompt, add hits, a pin and holds, and return the last key."""
-    store = node.generation.store
+    store = node.state.generation.store
     keys = list[BlockKey]()
     while (num_missing := num_blocks - store.counts().cached) > 0:
         tenant = random.choice(_TENANTS)
@@ -151,13 +151,13 @@ def _draw_keys(random: Random, count: int) -> list[BlockKey]:
 
 async def _hand_off(source: CachePool, destination: CachePool, request: RequestId) -> None:
     """Transfer one block, which leaves a record in the source's status."""
-    ours = source.generation.store
-    theirs = destination.generation.store
+    ours = source.state.generation.store
+    theirs = destination.state.generation.store
     owner = prefill_owner(request)
     ours.acquire(owner, (), 1)
-    grant = destination.open_grant(OpenGrant(request, _LAYOUT.block_tokens, (), _START_SECONDS))
+    grant = destination.holds.open_grant(OpenGrant(request, _LAYOUT.block_tokens, (), _START_SECONDS))
     ticket = Ticket(grant, destination.address, destination.endpoint, theirs.layout, theirs.fingerprint)
-    await source.pushes.copy(source.generation, owner, ticket, _START_SECONDS, TrafficClass.HANDOFF)
+    await source.pushes.copy(source.state.generation, owner, ticket, _START_SECONDS, TrafficClass.HANDOFF)
     await destination.incoming.await_grant(grant.grant, grant.epoch)
     ours.release(owner)
     theirs.release(decode_owner(request))

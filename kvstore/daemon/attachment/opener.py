@@ -132,7 +132,7 @@ class PoolOpener:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
         if not request.num_ranks:
             pool.require_vacant()
-        store = pool.store_or_none
+        store = pool.state.store_or_none
         if store is None or not store.counts().cached:
             return OpenedPool(pool_id.name, pool.control)
         return OpenedPool(pool_id.name, pool.control, store.layout, store.fingerprint)

@@ -95,7 +95,7 @@ class Members:
         """
         membership = membership_of(owner)
         if membership and all(engine.membership != membership for engine in self._engines.values()):
-            if self._node.session_or_none is not None:
+            if self._node.state.session_or_none is not None:
                 self._release(owner)
             raise self._make_unavailable("the engine has detached from the store")
 
@@ -108,7 +108,7 @@ class Members:
 
     def _drop(self, membership: int, session: WorkerSession) -> None:
         self._node.mappings.leave(membership)
-        store = self._node.store_or_none
+        store = self._node.state.store_or_none
         owners = [each for each in store.ask(lambda pool, _: pool.owners()) if self._is_of(each, membership)] if store else []
         if store is not None and owners and self._node.mappings.is_mapped(membership):
             why = self._make_unavailable("its session has ended, but its process still maps the pool")

@@ -69,17 +69,17 @@ class CachePool(BasePool):
     def describe(self) -> NodeInfo:
         # Routers send gRPC requests to the ``worker`` in a directory entry. An engine that allocates its own blocks, such as
         # vLLM, does not serve those, so it is listed in the entry's ``engine`` field instead.
-        worker = attached if (attached := self.worker_or_none) and not attached.gives_blocks else None
+        worker = attached if (attached := self.state.worker_or_none) and not attached.gives_blocks else None
         if worker is None and self._has_blocks_to_migrate():
-            worker = self.last_worker  # A successor accepts blocks only from a node that names their model.
+            worker = self.state.last_worker  # A successor accepts blocks only from a node that names their model.
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
 
     def _has_blocks_to_migrate(self) -> bool:
-        is_store = self.last_worker is not None and self.last_worker.role is Role.STORE
-        return is_store and self.lifecycle.state is NodeState.DRAINING and self.generation_or_none is not None
+        is_store = self.state.last_worker is not None and self.state.last_worker.role is Role.STORE
+        return is_store and self.lifecycle.state is NodeState.DRAINING and self.state.generation_or_none is not None
 
     def status(self) -> NodeStatus:
-        store = self.store_or_none
+        store = self.state.store_or_none
         return replace(
             super().status(),
             predicted_hit_ratios=store.ask(lambda pool, _: pool.predictor.predict()) if store else (),
@@ -91,13 +91,13 @@ class CachePool(BasePool):
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
             client_salts=self.links.client_salts,
-            former_worker=None if self.session_or_none or self.is_engine_managed else self.last_worker,
+            former_worker=None if self.state.session_or_none or self.state.is_engine_managed else self.state.last_worker,
         )
 
     def _count_prefix(self, keys: Sequence[BlockKey]) -> int:
-        return self.last_generation.store.count_prefix(keys)
+        return self.state.last_generation.store.count_prefix(keys)
 
     def _is_stored(self, key: BlockKey) -> bool:
-        store = self.store_or_none
+        store = self.state.store_or_none
         index = self.disk.index() if self.disk else None
         return key in (index or ()) or (store is not None and store.find((key,)) != (None,))

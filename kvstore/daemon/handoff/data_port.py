@@ -119,12 +119,12 @@ def _is_target(node: BasePool, hello: Hello | StartTls) -> bool:
         return hello.target == node.address.node
     # A handshake of version 0.1 names no target pool. Choose the pool with the sender's tensor-parallel rank, which is the
     # receiver when both engines have the same tensor-parallel size.
-    store = node.store_or_none
+    store = node.state.store_or_none
     return store is not None and store.layout.tp_rank == hello.identity.layout.tp_rank
 
 
 def _deliver(sock: socket.socket, node: BasePool) -> None:
-    if (generation := node.generation_or_none) is None:
+    if (generation := node.state.generation_or_none) is None:
         sock.close()
     else:
         generation.receiver.serve(sock)

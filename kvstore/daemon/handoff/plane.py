@@ -68,10 +68,10 @@ class PoolPlane:
         # All pools share one queue of deferred logging, so that one timer covers all ranks of a request.
         self.pushes.deferred = log.deferred
         self.loop = asyncio.get_running_loop()
-        self.num_layers = pool.generation.store.layout.layers
+        self.num_layers = pool.state.generation.store.layout.layers
         self._log = log
-        self._session = pool.session
-        self._generation = pool.generation
+        self._session = pool.state.session
+        self._generation = pool.state.generation
 
     def open_grant(
         self,

@@ -57,7 +57,7 @@ class RankChannel:
         self._node = pool.address
         self._peers = peers
         self._count_siblings = count_siblings
-        store = pool.generation.store
+        store = pool.state.generation.store
         plane = PoolPlane(pool, peers.call, log)
         ticket = Ticket(NO_GRANT, pool.address, pool.endpoint, store.layout, store.fingerprint)
         self.exchange = Exchange(pool.address, store.layout, max_staged, info.num_shards, plane, self, ticket, ticker)
@@ -68,7 +68,7 @@ class RankChannel:
         self._pool = pool
         self._loop = asyncio.get_running_loop()
         pool.list_held_loads = self._list_held_loads
-        pool.session.on_end(self.close)
+        pool.state.session.on_end(self.close)
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         while not (request.early or self.exchange.offers.has_offer(request.name)) and self._channel.read():

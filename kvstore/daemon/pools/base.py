@@ -27,7 +27,7 @@ from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks.growth import Growth
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.mappings import Mappings
-from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState, WorkerSession
@@ -223,49 +223,6 @@ class BasePool:
             engine_managed=self.state.is_engine_managed and self.state.session_or_none is not None,
             rails=generation.regions.rails() if generation else (),
         )
-
-    @property
-    def generation_or_none(self) -> PoolGeneration | None:
-        return self.state.generation_or_none
-
-    @property
-    def generation(self) -> PoolGeneration:
-        return self.state.generation
-
-    @property
-    def last_generation(self) -> PoolGeneration:
-        return self.state.last_generation
-
-    @property
-    def store_or_none(self) -> Store | None:
-        return self.state.store_or_none
-
-    @property
-    def session_or_none(self) -> WorkerSession | None:
-        return self.state.session_or_none
-
-    @property
-    def session(self) -> WorkerSession:
-        return self.state.session
-
-    @property
-    def worker_or_none(self) -> WorkerInfo | None:
-        return self.state.worker_or_none
-
-    @property
-    def worker(self) -> WorkerInfo:
-        return self.state.worker
-
-    @property
-    def last_worker(self) -> WorkerInfo | None:
-        return self.state.last_worker
-
-    @property
-    def is_engine_managed(self) -> bool:
-        return self.state.is_engine_managed
-
-    def serves(self, store: Store) -> bool:
-        return self.state.serves(store)
 
     def doorbell(self) -> tuple[int, tuple[int, int]] | None:
         """Return the worker's session number and its doorbell's file descriptors, or None if no worker is attached.

@@ -160,7 +160,7 @@ class PoolMemory:
         regions = self._regions
         address = node.address
         clock = SystemClock()
-        self._steering.gpu = locate_pci_device(node.worker.pci_address)
+        self._steering.gpu = locate_pci_device(node.state.worker.pci_address)
         checks = Checksummer(layout, regions, _REGION)
         policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
         quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}

@@ -153,7 +153,7 @@ class CacheServices:
         )
         self._sweeper = Sweeper(node.state, node.gate, node.disk)
         self.keeper = Keeper(node.disk, state=node.state, clock=node.clock) if node.disk else None
-        get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
+        get_contents = node.disk.stored if node.disk else lambda: node.state.store_or_none
         self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
         writes = Writes(
             state=node.state,
@@ -247,10 +247,10 @@ class CacheServices:
 
     def _release(self, owner: OwnerId) -> None:
         self.forget(owner)
-        self._node.pushes.release(owner, self._node.last_generation)
+        self._node.pushes.release(owner, self._node.state.last_generation)
 
     def _release_abandoned(self, owner: OwnerId) -> None:
-        if self._node.store_or_none is not None:
+        if self._node.state.store_or_none is not None:
             self._release(owner)
 
     async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
@@ -266,7 +266,7 @@ class CacheServices:
         return bytes(self._node.gate.probe(keys))
 
     async def _copy_prompt(self, request: CopyPrompt, call: rpc.Call) -> AsyncIterator[CopyProgress]:
-        key = await Catalog(self._node.last_generation.store.ask(lambda pool, _: pool), None).resolve(request.key)
+        key = await Catalog(self._node.state.last_generation.store.ask(lambda pool, _: pool), None).resolve(request.key)
         if key is None:
             raise InvalidRequestError(f"{self._node.address.node} has no cached prefix {request.key!r}", field="key")
         steps = self._replicator.copy_prompt(replace(request, key=key.hex()), call.peer)

@@ -230,13 +230,13 @@ class ConnectorService:
         """Return the address, KV layout and transfer engines of each engine rank that is attached to this sidecar."""
         ranks = []
         for node in (rank.node for rank in self._list_attached()):
-            session = node.session
-            store = node.generation.store
-            lent = node.session.device_grants
+            session = node.state.session
+            store = node.state.generation.store
+            lent = node.state.session.device_grants
             arena = Ticket(NO_GRANT, node.address, node.endpoint, store.layout, store.fingerprint)
             device = Ticket(NO_GRANT, lent.address, lent.endpoint, lent.layout, lent.fingerprint) if lent else None
             pool = RankPool(self._role or session.worker.role, arena, device)
-            ranks.append(LocalRank(pool, node.generation.engine, session.device_engine))
+            ranks.append(LocalRank(pool, node.state.generation.engine, session.device_engine))
         return ranks
 
     async def locate_pools(self, address: str) -> Sequence[RankPool]:
@@ -291,4 +291,4 @@ class ConnectorService:
 
 
 def _is_attached(rank: _Rank) -> bool:
-    return (worker := rank.node.worker_or_none) is not None and worker.gives_blocks
+    return (worker := rank.node.state.worker_or_none) is not None and worker.gives_blocks

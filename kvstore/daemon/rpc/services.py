@@ -3,37 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from random import Random
 
 from msgspec import structs
 
-from kvferry.control import (
-    Attached,
-    Empty,
-    PushOpen,
-    ReadBlocks,
-    Receive,
-    RevokeGrant,
-)
-from kvferry.errors import (
-    CancelledByCallerError,
-    KvferryError,
-    PeerUnavailableError,
-    ProtocolError,
-    Reason,
-    Stage,
-    Where,
-)
+from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, Receive, RevokeGrant
+from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.kvstore.daemon.cache.admin import BlocksService
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession
 from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.replication.puller import SendPull
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
@@ -144,7 +129,7 @@ class PoolServices:
 
     def _stop_serving(self) -> None:
         self._is_stopping = True
-        if (session := self._node.session_or_none) is not None:
+        if (session := self._node.state.session_or_none) is not None:
             session.end(self._make_stopping_error())
 
     def _make_stopping_error(self) -> PeerUnavailableError:
@@ -156,7 +141,7 @@ class PoolServices:
 
     async def _revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
         why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
-        if not self._node.generation.store.revoke(request.grant, request.epoch, why):
+        if not self._node.state.generation.store.revoke(request.grant, request.epoch, why):
             # The transfer has already ended or is unknown. Count that for the metrics, but let the RPC succeed.
             self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)
         return Empty()
@@ -166,47 +151,41 @@ class PoolServices:
             await exchange.wait_until_current(for_values=worker.role is Role.STORE and not worker.pool_order)
         if self._is_stopping:
             raise self._make_stopping_error()
-        if self._cache is not None and not worker.gives_blocks:
-            async with AsyncExitStack() as stack:
-                with self._reporting_attach():
-                    session, attached = await stack.enter_async_context(self._cache.members.attached(worker))
-                self._restore_pins()
-                yield attached
-                await asyncio.shield(session.over)
-            return
-        with self._reporting_attach():
-            session, attached = await self._node.attach(worker)
-        try:
+        async with AsyncExitStack() as stack:
+            try:
+                session, attached = await self._join(worker, stack)
+            except KvferryError as error:
+                if self._node.state.session_or_none is None:
+                    self.on_attach(error)
+                raise
+            self.on_attach(None)
             yield attached
-            await session.over
-        finally:
-            self._node.detach(session)
+            await asyncio.shield(session.over)  # Several workers may share the session.
 
-    @contextmanager
-    def _reporting_attach(self) -> Iterator[None]:
-        try:
-            yield
-        except KvferryError as error:
-            if self._node.session_or_none is None:
-                self.on_attach(error)
-            raise
-        self.on_attach(None)
-
-    def _restore_pins(self) -> None:
+    async def _join(self, worker: WorkerInfo, stack: AsyncExitStack) -> tuple[WorkerSession, Attached]:
+        """Attach a worker until ``stack`` closes."""
+        if self._cache is None or worker.gives_blocks:
+            session, attached = await self._node.attach(worker)
+            stack.callback(self._node.detach, session)
+            return session, attached
+        joined = await stack.enter_async_context(self._cache.members.attached(worker))
         if self._keeper is not None:
-            self._keeper.wake()
+            self._keeper.wake()  # It restores the pins.
+        return joined
 
     async def _release(self, owner: OwnerId, _: rpc.Call) -> Empty:
         if self._cache is not None:
             self._cache.forget(owner)
-        self._node.pushes.release(owner, self._node.generation)
+        self._node.pushes.release(owner, self._node.state.generation)
         return Empty()
 
     async def _push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
         node = self._node
-        session = self._node.session
+        session = self._node.state.session
         node.state.require_allocator(engine=bool(opening.blocks))
-        return await node.pushes.carry(node.generation, session.bells, opening, rpc.get_timeout(call), session.device_engine)
+        return await node.pushes.carry(
+            node.state.generation, session.bells, opening, rpc.get_timeout(call), session.device_engine
+        )
 
 
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:
@@ -244,7 +223,7 @@ async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterat
     ends when all KV has arrived, or when the blocks can no longer be written.
     """
     grant = node.holds.receive(request)
-    store = node.generation.store
+    store = node.state.generation.store
     owner = decode_owner(request.request)
     try:
         yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
