@@ -132,6 +132,7 @@ class Run(Generic[T]):
             "tail_seconds": report.tail_seconds if report else None,
             "link_queue_seconds": report.queue_seconds if report else None,
             "cached_tokens": self.stats.cached_tokens,
+            "weights": list(self.stats.weights) or None,
             "attempts": self._record.count_attempts(),
             "ttft_seconds": self.progress.ttft_seconds,
         }

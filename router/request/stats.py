@@ -17,6 +17,7 @@ class RequestStats:
     Attributes:
         report: The report of the latest attempt's hand-off.
         response_id: The response ID that the client sees, unless it is too long to keep.
+        weights: The names of the weights behind the response, oldest first. It is empty if they are unknown.
     """
 
     prompt_tokens: int = 0
@@ -25,6 +26,7 @@ class RequestStats:
     report: HandoffReport | None = None
     misses: Sequence[Miss] = ()
     response_id: str = ""
+    weights: Sequence[str] = ()
 
     def note_response_id(self, response_id: str) -> None:
         if len(response_id) <= MAX_ID_CHARS and response_id.isprintable():

@@ -18,6 +18,7 @@ from kvferry.common.protocol.trails import (
     PROMPT_FIELD,
     REFUSAL_KEY,
     REFUSAL_STATUS,
+    VERSIONS_HEADER,
     Action,
     Feature,
     Offer,
@@ -183,6 +184,9 @@ class ResumeMiddleware:
             if message["type"] == "http.response.start":
                 has_started = True
                 is_streaming = dict(message["headers"]).get(b"content-type", b"").startswith(b"text/event-stream")
+                if stream.versions and not is_streaming:
+                    versions = VERSIONS_HEADER.encode(), json.dumps(list(stream.versions)).encode()
+                    message = {**message, "headers": [*message["headers"], versions]}
             elif is_streaming and message["type"] == "http.response.body":
                 body = stream.rewrite(message.get("body", b""))
                 is_streaming = message.get("more_body", False)

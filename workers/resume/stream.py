@@ -46,6 +46,7 @@ class Stream:
         prompt_tokens: The engine's prompt, if another instance can adopt it. The adapter sets this, and need not copy the tokens.
         is_move: The request still runs on its previous instance, so the engine may refuse it for lack of room.
         difference: Why the engine has refused the trail, if it has.
+        versions: Its keys name all weights behind the output, oldest first. The adapter adds to them with :meth:`note_versions`.
         withdraw_offer: Ends the offer of this request's KV. The adapter sets it when it makes one.
     """
 
@@ -64,6 +65,10 @@ class Stream:
         self.withdraw_offer: Callable[[], None] = lambda: None
         self._earlier_computations = {each.prompt: each.computation for each in self.earlier_outputs if each.computation}
         self._computations = dict(self._earlier_computations)
+        self.versions: dict[str, None] = {}
+        for output in self.earlier_outputs:
+            if output.computation:
+                self.note_versions(output.computation.versions)
         # This counts the tokens that the router's records cover. It is None before the first event.
         self._num_recorded = last.num_prompt_tokens + last.num_output_tokens if earlier else None
         self._num_prompt_tokens = last.num_prompt_tokens
@@ -89,6 +94,9 @@ class Stream:
         The result is None if the prompt has no output, or if an earlier release recorded it.
         """
         return self._earlier_computations.get(prompt)
+
+    def note_versions(self, versions: Sequence[str]) -> None:
+        self.versions.update(dict.fromkeys(versions))
 
     def add_output(self, output: Output, num_prompt_tokens: int = 0) -> None:
         """Record a new output, before the parsers get it. Give a prompt's length with its first output.

@@ -47,6 +47,9 @@ ACTION_HEADER = "x-kvferry-trail"
 
 A request that resumes with an :class:`Offer` appends another space and the offer as JSON.
 """
+VERSIONS_HEADER = "x-kvferry-versions"
+"""Has a JSON list of all ``Computation.versions`` behind a recorded response that does not stream."""
+UNKNOWN_VERSION = "unknown"
 FIELD = "kvferry_trail"
 """The field of a request that has the earlier records, as a string of JSON lines. It is also the last field of each event."""
 PROMPT_FIELD = "kvferry_prompt"
@@ -155,6 +158,7 @@ class Computation(Struct, frozen=True, omit_defaults=True):
         sampling: The values of the sampling settings for which an instance can have its own defaults.
         settings: The instance's other settings that affect this request, such as ``tool parser``. These cannot be adopted.
         has_stale_kv: Earlier weights computed a part of the request's KV, so computing it again would change the output.
+        versions: What users call each of the weights with which this instance has computed the request so far, oldest first.
     """
 
     weights: str = ""
@@ -164,6 +168,7 @@ class Computation(Struct, frozen=True, omit_defaults=True):
     sampling: dict[str, Any] = {}
     settings: dict[str, str] = {}
     has_stale_kv: bool = False
+    versions: tuple[str, ...] = ()
 
 
 class Output(Struct, array_like=True, omit_defaults=True):

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 from kvferry.common import tracing
 from kvferry.common.protocol.hit_counts import HITS_HEADER
 from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
-from kvferry.common.protocol.trails import REFUSAL_STATUS, Action, Withheld
+from kvferry.common.protocol.trails import REFUSAL_STATUS, VERSIONS_HEADER, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
@@ -30,6 +30,7 @@ from kvferry.router.backends.proxy.recording import Recorder
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.resume.backlog import Backlog
 from kvferry.router.backends.proxy.resume.movable import Movable
+from kvferry.router.backends.proxy.resume.trail import parse_versions
 from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
 from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, RefusedError, RolloutError, StoppingError
@@ -154,6 +155,7 @@ class ProxyAttempt(ABC, Generic[M]):
                 if not (self._is_resumed and request.is_stream):
                     request.status = response.status
                     request.headers = filter_headers(response.headers)
+                    self._run.stats.weights = parse_versions(response.headers.get(VERSIONS_HEADER, ""))
                     request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
                     request.is_chunked = "transfer-encoding" in response.headers
                 output = await (self._relay_events(response) if request.is_stream else self._read_body(response))

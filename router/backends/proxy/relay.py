@@ -234,6 +234,8 @@ def _annotate(request: ProxyRequest[Any], body: dict[str, Any]) -> None:
     if request.misses:
         request.misses.annotate(body)
     if request.call.path in COMPLETION_PATHS:
+        if request.is_stream and (trail := request.recording.trail):
+            request.run.stats.weights = trail.list_versions()
         body["kvferry"] = request.run.summarize()
 
 

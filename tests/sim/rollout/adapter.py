@@ -113,7 +113,10 @@ class ProvingAdapter(Adapter):
 def _check_step(stream, check, resolved):
     report = check.step()
     _refuse_if(stream, report.difference)
-    return replace(resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=report.has_stale_kv)
+    stream.note_versions(report.versions)
+    return replace(
+        resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=report.has_stale_kv, versions=report.versions
+    )
 
 
 def _refuse_if(stream, difference):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvferry.common.protocol.trails import Computation, Difference
+from kvferry.common.protocol.trails import UNKNOWN_VERSION, Computation, Difference
 from kvferry.workers.resume.computation import find_model_difference
 
 TRAIL_KEY = "kvferry_computation"
@@ -30,12 +30,13 @@ class ComputationReport(Struct, frozen=True):
     max_tokens: int = 0
     has_stale_kv: bool = False
     difference: str = ""
+    versions: tuple[str, ...] = ()
 
 
 class ComputationTracker:
     """Tracks which model weights compute one request, so that it resumes only on an instance with the same ones.
 
-    Weights are identified by a string, which is empty if their version is unknown.
+    Weights are identified by a checkpoint's hash, a space and their version, or by an empty string if that is unknown.
 
     Attributes:
         report: The weights, LoRA adapter and token limit that applied to the request's latest token.
@@ -78,6 +79,7 @@ class ComputationTracker:
         self._kv_weights = None if was_stale else weights
         if not self._has_stepped:
             self.report = replace(self.report, weights=weights)
+        self._note_version(weights)
 
     def is_changed_by(self, weights: str) -> bool:
         """Return whether ``weights`` differ from those of the request's previous step."""
@@ -90,6 +92,8 @@ class ComputationTracker:
         """
         if self._earlier is not None and not self._has_stepped:
             self.refuse(find_model_difference(self._earlier, weights, self.report.adapter))
+        if not self._has_stepped or weights != self.report.weights:
+            self._note_version(weights)
         self._has_stepped = True
         if weights != self._kv_weights:
             self._kv_weights = None
@@ -104,6 +108,11 @@ class ComputationTracker:
             return None
         self._sent = self.report
         return self.report
+
+    def _note_version(self, weights: str) -> None:
+        version = weights.partition(" ")[2] or UNKNOWN_VERSION
+        if version not in self.report.versions:
+            self.report = replace(self.report, versions=(*self.report.versions, version))
 
 
 def get_tracker(request: object) -> ComputationTracker | None:

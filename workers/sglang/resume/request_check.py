@@ -97,7 +97,9 @@ class RequestCheck:
             adapter=report.adapter,
             max_tokens=report.max_tokens,
             has_stale_kv=report.has_stale_kv,
+            versions=report.versions,
         )
+        self._stream.note_versions(report.versions)
         self._changes.append((meta_info["completion_tokens"], computation))
         self.num_prompt_tokens = meta_info["prompt_tokens"]
         self.num_cached_tokens = meta_info["cached_tokens"]

@@ -68,7 +68,8 @@ class RankWeights:
     def _publish(self, report: WeightReport) -> None:
         self.report = report
         is_known = report.identity.origin is not Origin.UNKNOWN
-        self.changes.add(BASE, hash_values(self._settings_digest, str(report.identity)) if is_known else None)
+        name = hash_values(self._settings_digest, str(report.identity)) if is_known else None
+        self.changes.add(BASE, name, report.identity)
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:

@@ -13,16 +13,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvferry.common.protocol.digest import hash_values
-from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus, parse_weight_status
+from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header
-from kvferry.workers.vllm.identity.weights import EngineWeights, Origin, WeightIdentity, combine_identities, unknown
+from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, combine_identities, unknown
 
 log = logging.getLogger(__name__)
 
 # An engine core responds only between steps. After this time, /health reports the previous response instead.
 _WAIT_SECONDS = 0.05
-_MAX_VERSION_CHARS = 200
 
 
 class RankStatus(NamedTuple):
@@ -82,8 +80,7 @@ class CoreStatus:
             log.exception("the ranks did not report the state of their weights")
             identity = unknown("the ranks did not report")
             failure = "the ranks do not respond properly since a call failed" if self._has_rpc_failed else self._status.failure
-        checkpoint = identity.value if identity.origin is Origin.CHECKPOINT else ""
-        self._status = replace(self._status, version=_name_version(identity), checkpoint=checkpoint, failure=failure)
+        self._status = replace(identity.status, failure=failure, accepts_any_version=self._status.accepts_any_version)
 
 
 class WeightStatusMiddleware:
@@ -118,14 +115,3 @@ class WeightStatusMiddleware:
         checkpoint = checkpoints.pop() if len(checkpoints) == 1 else ""
         self._status = replace(cores[0], version=version, checkpoint=checkpoint, failure=max(core.failure for core in cores))
         self._read_at = asyncio.get_running_loop().time()
-
-
-def _name_version(identity: WeightIdentity) -> str:
-    """Return a version string for an engine's weights.
-
-    Two engines whose weights are both identified get different strings only if they would refuse each other's KV.
-    """
-    if identity.origin is Origin.CHECKPOINT:
-        return CHECKPOINT_VERSION
-    salt = identity.salt or ""
-    return salt if len(salt) <= _MAX_VERSION_CHARS else hash_values(salt)

@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.common.protocol.trails import UNKNOWN_VERSION
+from kvferry.workers.vllm.identity.weights import WeightIdentity, combine_identities
 
 BASE = 0
 """The adapter ID that stands for the base model's weights. Real adapter IDs start at 1."""
@@ -20,12 +22,14 @@ class ModelChange(NamedTuple):
     """A rank's report that it runs the steps after ``after_step`` with other weights or another adapter.
 
     ``part`` is the ID of the LoRA adapter that has changed, or 0 for the base weights. ``name`` identifies the new content.
+    ``identity`` is that of new base weights.
     """
 
     rank: int
     after_step: int
     part: int
     name: str
+    identity: WeightIdentity | None = None
 
 
 def draw_unknown_name() -> str:
@@ -45,12 +49,12 @@ class RankChanges:
         self._rank = rank
         self._changes: list[ModelChange] = []
 
-    def add(self, part: int, name: str | None) -> None:
+    def add(self, part: int, name: str | None, identity: WeightIdentity | None = None) -> None:
         """Record that the next step runs with new weights, whose digest is ``name``, or None if it is unknown.
 
         ``part`` is the ID of the LoRA adapter that has changed, or 0 for the base weights.
         """
-        self._changes.append(ModelChange(self._rank, self.last_step, part, name or draw_unknown_name()))
+        self._changes.append(ModelChange(self._rank, self.last_step, part, name or draw_unknown_name(), identity))
 
     def take(self) -> tuple[ModelChange, ...]:
         changes = tuple(self._changes)
@@ -59,9 +63,15 @@ class RankChanges:
 
 
 class ModelTimeline:
-    """The weights and adapters of all ranks, as of the step whose output the scheduler is processing."""
+    """The weights and adapters of all ranks, as of the step whose output the scheduler is processing.
+
+    Attributes:
+        version: What users call the base weights.
+    """
 
     def __init__(self) -> None:
+        self.version = UNKNOWN_VERSION
+        self._rank_identities: dict[int, WeightIdentity] = {}
         # Weight and adapter changes that ranks have reported. Each waits here until the scheduler processes the first output that
         # it affects. The integer is the last step that was scheduled before the report arrived. Steps up to that one may reuse KV
         # of the old weights, because the scheduler did not know of the change.
@@ -90,6 +100,11 @@ class ModelTimeline:
             if change.after_step < step:
                 self._rank_names.setdefault(change.part, {})[change.rank] = change.name
                 last_planned_steps[change.part] = last_planned_step
+                if change.identity is not None:
+                    self._rank_identities[change.rank] = change.identity
+        if BASE in last_planned_steps and self._rank_identities:
+            identities = [identity for _, identity in sorted(self._rank_identities.items())]
+            self.version = combine_identities(identities).status.name or UNKNOWN_VERSION
         self._pending = [each for each in self._pending if each[0].after_step >= step]
         has_replaced = False
         for part, last_planned_step in last_planned_steps.items():

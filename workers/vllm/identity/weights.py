@@ -13,8 +13,11 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WeightStatus
 
 __all__ = ["EngineWeights", "Origin", "Update", "WeightHistory", "WeightIdentity", "WeightReport", "WeightView", "unknown"]
+
+_MAX_VERSION_CHARS = 200
 
 
 class Origin(StrEnum):
@@ -39,6 +42,14 @@ class WeightIdentity:
 
     def __str__(self) -> str:
         return f"{self.origin}: {self.value}"
+
+    @property
+    def status(self) -> WeightStatus:
+        """How routers know these weights. Two identified ones get different versions only if they refuse each other's KV."""
+        if self.origin is Origin.CHECKPOINT:
+            return WeightStatus(CHECKPOINT_VERSION, checkpoint=self.value)
+        salt = self.salt or ""
+        return WeightStatus(salt if len(salt) <= _MAX_VERSION_CHARS else hash_values(salt))
 
     @property
     def salt(self) -> str | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
@@ -29,6 +29,7 @@ class Sample:
 
     Attributes:
         state: vLLM's ``RequestState``.
+        note_versions: Adds the names of weights to those behind the whole response.
         num_recorded: The number of output tokens that have been recorded.
         reports: Which weights and LoRA adapter computed the tokens that are not recorded yet. Each entry is the index of an
             output token, and the scheduler's report that applies from that token on.
@@ -37,6 +38,7 @@ class Sample:
 
     state: Any
     num_recorded: int
+    note_versions: Callable[[Sequence[str]], None] = lambda _: None
     reports: deque[tuple[int, ModelReport]] = field(default_factory=deque)
     has_stale_kv: bool = False
 
@@ -76,7 +78,11 @@ class Prompt:
             _, report = sample.reports.popleft()
             sample.has_stale_kv = report.has_stale_kv
             has_stale_kv = any(each.has_stale_kv for each in self.samples.values())
-            self.computation = replace(self.resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=has_stale_kv)
+            earlier_versions = self.computation.versions if self.computation else ()
+            versions = tuple(dict.fromkeys((*earlier_versions, *report.versions)))
+            self.computation = replace(
+                self.resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=has_stale_kv, versions=versions
+            )
 
 
 @dataclass(slots=True)

@@ -45,6 +45,7 @@ class ModelReport(msgspec.Struct, frozen=True):
     adapter: str = ""
     has_stale_kv: bool = False
     difference: str = ""
+    versions: tuple[str, ...] = ()
 
 
 def encode(message: ModelOrder | ModelReport) -> dict[str, Any]:

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import replace
 
 from kvferry.common.protocol.trails import Computation, Difference
 from kvferry.workers.resume.computation import find_model_difference
@@ -28,12 +30,16 @@ class _Sequence:
         cache_salt: The request's cache salt on arrival. The connector changes the salt when a weight update makes the request's
             KV stale.
         first_step: The first engine step in which the request may have KV. A later weight change makes that KV stale.
+        first_version: The name of the weights at that step, if they were known. KV that it loads or finds cached is theirs.
+        versions: Its keys name the weights that have computed it so far.
     """
 
     order: ModelOrder
     adapter_id: int
     cache_salt: str | None
     first_step: int = 0
+    first_version: str = ""
+    versions: dict[str, None] = field(default_factory=dict)
 
 
 class ModelCheck:
@@ -87,6 +93,7 @@ class ModelCheck:
         finds_own_stale_kv = num_cached > 0 and request.cache_salt != sequence.cache_salt
         if not finds_own_stale_kv:
             sequence.first_step = self.last_planned_step + 1
+            sequence.first_version = self._timeline.version if self._timeline.get_name(BASE) else ""
             self._unreported.add(req_id)
         if req_id in self._unproven and not may_have_changed and not self._timeline.has_pending_changes:
             # Keep the request waiting while the weights are unknown. The ranks report them only with their first step.
@@ -117,7 +124,7 @@ class ModelCheck:
             if req_id in step.num_scheduled_tokens:
                 self._check(req_id, has_run=True)
         scheduled = [req_id for req_id in self._unreported if req_id in step.num_scheduled_tokens]
-        return dict(self._refusals), {req_id: self._describe(self._sequences[req_id]) for req_id in scheduled}
+        return dict(self._refusals), {req_id: self._report(self._sequences[req_id]) for req_id in scheduled}
 
     def add_reports(self, outputs: Iterable[Any], reports: dict[str, ModelReport]) -> None:
         """Tell the API server which weights and LoRA adapter have produced each request's new tokens.
@@ -158,7 +165,7 @@ class ModelCheck:
         if (sequence := self._sequences.get(req_id)) is None:
             return {}
         self._unreported.discard(req_id)
-        return encode(self._describe(sequence))
+        return encode(self._report(sequence))
 
     def _take_number(self, step: Step) -> int:
         # Skip over older steps that never finished, because vLLM drops the steps in flight when it recovers from a fault.
@@ -167,6 +174,13 @@ class ModelCheck:
             if planned is step:
                 return number
         return self.last_planned_step
+
+    def _report(self, sequence: _Sequence) -> ModelReport:
+        """Describe a sequence that the current weights are computing."""
+        if sequence.first_version and self._timeline.is_stale(BASE, sequence.first_step):
+            sequence.versions.setdefault(sequence.first_version)
+        sequence.versions.setdefault(self._timeline.version)
+        return replace(self._describe(sequence), versions=tuple(sequence.versions))
 
     def _describe(self, sequence: _Sequence) -> ModelReport:
         weights = self._timeline.get_name(BASE) or draw_unknown_name()

@@ -179,7 +179,7 @@ class ServerAdapter:
         generation = self._generations[stream]
         call = generation.prompts[state.external_req_id]
         tokens = stream.list_tokens(call.index, state.request_index)
-        sample = Sample(state, len(tokens))
+        sample = Sample(state, len(tokens), stream.note_versions)
         call.samples[state.request_index] = sample
         self._samples[request.request_id] = sample
         is_adoptable = len(generation.prompts) == 1 and not request.mm_features and request.prompt_embeds is None
@@ -259,6 +259,7 @@ class ServerAdapter:
                 output.request_id = ""
             else:
                 sample.reports.append((sample.state.detokenizer.num_output_tokens(), report))
+                sample.note_versions(report.versions)
         return original(outputs, *args, **kwargs)
 
     def _refuse_unconfirmed(self, outputs: list[Any]) -> None:

@@ -39,6 +39,7 @@ _CHUNK_END = _EVENT_END + b"\r\n"
 _SILENT_END = b",false]\n"  # Trailing defaults are omitted, so no other record ends like this.
 _STALE_KV = b'"has_stale_kv":true'
 _LIMIT = re.compile(rb'"max_tokens":(\d+)')
+_VERSIONS = re.compile(rb'"versions":(\[(?:"(?:[^"\\]|\\.)*+",?)*+\])')
 _OBSTACLES = {
     "use_beam_search": "the request uses beam search",
     "background": "the response runs in the background",
@@ -70,6 +71,14 @@ def split_withheld(events: bytes) -> tuple[bytes, Withheld | None]:
         return before, msgspec.json.decode(rest.partition(b"}" + _EVENT_END)[0], type=Withheld)
     except msgspec.DecodeError:
         raise ProtocolError("the engine sent a malformed event") from None
+
+
+def parse_versions(encoded: str | bytes) -> list[str]:
+    """Parse a JSON list of the names of weights. If it is missing or malformed, they are unknown."""
+    try:
+        return msgspec.json.decode(encoded, type=list[str])
+    except (msgspec.DecodeError, UnicodeError):
+        return []
 
 
 class Trail:
@@ -120,6 +129,11 @@ class Trail:
         """Return the limit of each sample's output, or infinity if no record names it."""
         found = _LIMIT.search(self._lines)
         return int(found[1]) if found else math.inf
+
+    def list_versions(self) -> list[str]:
+        """Return the names of the weights behind the output so far, oldest first."""
+        versions = [version for found in _VERSIONS.findall(self._lines) for version in parse_versions(found)]
+        return list(dict.fromkeys(versions))
 
     def list_tokens(self) -> list[int]:
         """Return the output so far of a request with one sequence."""

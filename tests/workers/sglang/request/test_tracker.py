@@ -42,3 +42,10 @@ def test_resumed_request_adopts_only_well_formed_sampling_settings():
     assert adopt_sampling({"top_k": 5, "n": 1}, {"top_k": 1, "custom_params": {}}) == {"top_k": 1, "n": 1}
     with pytest.raises(ValueError, match="top_k"):
         adopt_sampling({}, {"top_k": 1.5})
+
+
+def test_report_names_all_versions_behind_the_kv_and_the_tokens():
+    tracker = ComputationTracker(None, "", 9, is_stream=True)
+    tracker.note_kv("hash step 1", is_moved=False)
+    assert all(map(tracker.check_step, ("hash step 2", "hash step 2", "", "hash step 1")))
+    assert tracker.take_report().versions == ("step 1", "step 2", "unknown")
