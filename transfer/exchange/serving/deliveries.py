@@ -125,7 +125,7 @@ class Deliveries:
         offer = send.offer
         ticket = send.ticket
         assert offer and ticket and send.tally  # noqa: S101, PT018 - only a matched request for KV has a push
-        self._queue.end_part(send, None if event.error else event.report)
+        send.part_report = None if event.error else event.report
         report = event.report and self._time_part(send, offer, send.tally, event.report)
         send.tally.end(report, self._outbox.now)
         has_stalled = send.push_deadline <= self._outbox.now
@@ -134,12 +134,16 @@ class Deliveries:
             self._outbox.respond(send.call, Answer(error=send.error, blames_path=has_stalled))
             self._book.release_if_idle(offer)
         elif event.error is not None:
+            self._queue.end_part(send)
             self._handle_failure(send, offer, ticket, event.error)
         elif report is None:
             self._book.close(offer, InternalError("a transfer ended without a report", where=WHERE))
         else:
             send.reports.append(report)
             self._note_delivered(send, offer, ticket)
+            if send.cursor >= ticket.grant.tokens:  # The decode rank need not wait while the link's rate is updated.
+                self._confirm(send, offer, ticket)
+            self._queue.end_part(send)
             self._continue(send, offer, ticket)
 
     def _time_part(self, send: SendRecord, offer: OfferRecord, tally: Tally, report: HandoffReport) -> HandoffReport:
@@ -177,7 +181,8 @@ class Deliveries:
 
     def _continue(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> None:
         """Advance a request after a transfer, and let the rank free the staged blocks that all decode ranks have."""
-        self.advance(send, offer, ticket)
+        if send.state is SendState.MATCHED:
+            self.advance(send, offer, ticket)
         if offer.is_closed:
             return
         in_use = [run for other in offer.sends.values() for run in other.runs]

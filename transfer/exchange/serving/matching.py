@@ -161,7 +161,7 @@ class Matcher:
 
 
 def _find_intrusion(offer: OfferRecord, request: Request) -> KvferryError | None:
-    if request.kind is not offer.terms.kind:
+    if POLICIES[request.kind] is not offer.policy:
         return make_refusal(offer.terms.name, "one side is vLLM and the other is not")
     return offer.policy.find_intrusion(offer.terms, request, offer.requested)
 

@@ -58,8 +58,10 @@ class SendQueue:
         if send.turn is not None and not (tally and tally.num_active):
             send.queue_seconds += max(0.0, self._outbox.now - max(send.turn.progressed_at, offer.computed_at))
 
-    def end_part(self, send: SendRecord, report: HandoffReport | None = None) -> None:
-        """Stop counting a request's part. ``report`` is given if it was delivered."""
+    def end_part(self, send: SendRecord) -> None:
+        """Stop counting a request's part, and learn the link's rate from it if it was delivered."""
+        report = send.part_report
+        send.part_report = None
         if send.turn is not None and send.part_bytes:
             now = self._outbox.now
             self.turns.end_part(send.turn, send.part_bytes, now)

@@ -91,6 +91,7 @@ class SendRecord(Struct, eq=False):
         credited: Used if this request only subscribes to the prefill's progress (WATCH). It has the token ranges whose KV the
             decode rank has since asked for in other requests.
         unsent: For a GPU-to-GPU request, which may be served out of order, the token ranges that have not been delivered.
+        part_report: The report of the current part, if that has been delivered but still counts on the link.
         queue_seconds: The time that it has waited for its turn, on either side, and that no report includes yet.
     """
 
@@ -114,6 +115,7 @@ class SendRecord(Struct, eq=False):
     ahead: Ahead | None = None
     turn: Turn[Waiters] | None = None
     part_bytes: int = 0
+    part_report: HandoffReport | None = None
     queue_seconds: float = 0.0
     tally: Tally | None = None
     reports: list[HandoffReport] = field(default_factory=list)

@@ -76,8 +76,8 @@ class OpenRequests:
         self.apply(send, SendEvent.PUSHED)
 
     def finish(self, send: SendRecord, answer: Answer) -> None:
-        self.apply(send, SendEvent.SERVED)
         self._outbox.respond(send.call, answer)
+        self.apply(send, SendEvent.SERVED)
 
     def fail(self, send: SendRecord, error: KvferryError) -> None:
         """Fail a request. If it has a transfer, the response follows the end of that."""
