@@ -133,7 +133,6 @@ class PoolPlane:
         ticket = order.ticket
         engine = self._generation.engine
         self.pushes.external.add(push)
-        self.pushes.deferred.expect(self.loop)
         try:
             if order.from_device:
                 if (device_engine := self._session.find_device(order.view)[0]) is None:
@@ -149,6 +148,8 @@ class PoolPlane:
                 asyncio.run_coroutine_threadsafe(self._connect(engine, ticket, order, push, run), self.loop)
         except Exception as error:  # noqa: BLE001 - a peer's ticket must not end the rank's session
             push.abort(_explain(error))
+        finally:
+            self.pushes.deferred.expect(self.loop)  # After a quiet spell this makes a system call, so the KV goes first.
         return push
 
     def record(self, record: Record) -> None:
