@@ -140,7 +140,8 @@ class Peers:
             return None
         number = next(self._numbers)
         call = PullCall(number, route, pull, ticket.grant, encode_pool(ticket)) if ticket else PullCall(number, route, pull)
-        answered = peer.pulls[number] = self._loop.create_future()
+        answered: asyncio.Future[PullAnswer] = self._loop.create_future()
+        peer.pulls[number] = answered
         peer.channel.send([call])
         try:
             answer = await answered
