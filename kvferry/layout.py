@@ -56,7 +56,10 @@ class DType(Enum):
     @property
     def itemsize(self) -> int:
         """Bytes per element."""
-        return {"float64": 8, "float32": 4, "uint8": 1}.get(self.value, 2)
+        return _ITEM_BYTES.get(self._value_, 2)
+
+
+_ITEM_BYTES = {"float64": 8, "float32": 4, "uint8": 1}
 
 
 class Kind(Enum):

@@ -26,6 +26,13 @@ def hash_names(seed: bytes, names: Iterable[str | bytes], marker: bytes, /) -> l
 
 # Returns the stamp of each value's latest change in any of the logs, or 0.
 def find_changes(heads: _Keys, logs: Sequence[LogIndex], /) -> list[int]: ...
+def scatter_values(
+    pool: npt.NDArray[np.uint8],
+    block_bytes: int,
+    blocks: Sequence[BlockId],
+    targets: Sequence[tuple[int, int, Sequence[npt.NDArray[np.uint8]]]],
+    /,
+) -> None: ...
 
 class KeyMap(key_map.KeyMap):
     def __init__(self, value_bytes: int, /) -> None: ...

@@ -152,9 +152,15 @@ def get_marker(key: BlockKey) -> bytes:
 
 def sample_markers(keys: Sequence[BlockKey]) -> Iterable[BlockKey]:
     """Return one of ``keys`` for each marker among them."""
-    if len(keys) < 2 or len(set(memoryview(b"".join(keys)).cast("I")[2::4])) == 1:
-        return keys[:1]
-    return {get_marker(key): key for key in keys}.values()
+    if len(keys) < 2:
+        return keys
+    joined = b"".join(keys)
+    # Most batches have one marker, which this finds out without a step for each key.
+    if len(joined) == len(keys) * KEY_BYTES:
+        markers = memoryview(joined).cast("I")[_MARKER_START // MARKER_BYTES :: KEY_BYTES // MARKER_BYTES]
+        if markers.tobytes() == get_marker(keys[0]) * len(keys):
+            return keys[:1]
+    return {key[_MARKER_START:_MARKER_END]: key for key in keys}.values()
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:

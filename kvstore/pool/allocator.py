@@ -386,7 +386,7 @@ class BlockPool:
 
     def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
         """Tell :attr:`predictor` and the eviction policy that a request has missed the values with these heads."""
-        self.predictor.count_lookup(heads, 0, self._now)
+        self.predictor.count_sampled(self._table.select_sampled(tuple(heads)), len(heads), 0, self._now)
         self.policy.count_value_misses(heads)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:

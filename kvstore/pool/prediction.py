@@ -113,7 +113,8 @@ class HitPredictor:
 
         This is for blocks whose presence does not depend on the pool's size, such as pinned and deleted ones.
         """
-        self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
+        if rows := [self._row_of[key] for key in keys if key in self._row_of]:
+            self._drop_rows(rows)
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
         """Replay a prefix lookup in simulated pools, to predict the hit ratio at other pool sizes.

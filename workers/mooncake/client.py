@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import repeat
 from typing import Any
 
 from kvferry.keys import BlockKey
@@ -19,8 +20,9 @@ from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.store.blocking_calls import BlockingCalls
+from kvferry.workers.client.store.value_blocks import Take
 from kvferry.workers.client.store.value_format import hash_keys, make_seed
-from kvferry.workers.client.store.values import Copy, Parts, join_value, scatter_value, take_by_index
+from kvferry.workers.client.store.values import Parts, count_bytes, join_into, scatter_into
 from kvferry.workers.mooncake.settings import VERSIONS
 
 __all__ = ["MooncakeClient"]
@@ -56,9 +58,10 @@ class MooncakeClient(Client):
             new = self._values.list_new(channels.attachment, heads, parts, aliases)
             with BlockingCalls(channels, self._namespace, self._timeout) as calls:
                 refused = calls.write(new)
-                found = calls.read(tuple([value.head for value in refused]), None, 0.0) if refused else {}
-            kept += found
-            left = [value for value in refused if value.head not in found]  # What is left of their old values must be removed.
+                sizes = calls.read([value.head for value in refused], None, 0.0) if refused else ()
+            kept = [value.head for value, size in zip(refused, sizes, strict=True) if size >= 0]
+            # What remains of the other keys' old values must be removed first.
+            left = [value for value, size in zip(refused, sizes, strict=True) if size < 0]
             heads = [value.head for value in left]
             parts = [value.parts for value in left]
             aliases = [BlockKey(value.alias) for value in left if value.alias]
@@ -76,12 +79,14 @@ class MooncakeClient(Client):
         """Return each value, and lease it."""
         heads = self._hash_heads(keys)
         values: list[bytes | None] = [None] * len(heads)
-        self._read("get_values", heads, partial(join_value, values), 0.0)
+        self._read("get_values", heads, join_into(values, heads), 0.0)
         return values
 
     def read_into(self, keys: Keys, outs: Sequence[Parts], fits: Callable[[int, int], bool]) -> list[int | None]:
         """Return the result of :meth:`Values.get_parts`, and lease the values."""
-        return self._read("get", self._hash_heads(keys), partial(scatter_value, outs, fits), 0.0)
+        heads = self._hash_heads(keys)
+        take = scatter_into(outs, heads, lambda index, nbytes: fits(nbytes, count_bytes(outs[index])))
+        return self._read("get", heads, take, 0.0)
 
     def find(self, keys: Keys) -> list[int | None]:
         """Return each value's size, and lease it. The sidecar also retains it, because engines count on the read that follows."""
@@ -112,14 +117,14 @@ class MooncakeClient(Client):
         work = partial(self._values.remove_all, self._marker, kept)
         return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 
-    def _read(self, what: str, heads: list[BlockKey], copy: Copy | None, retention: float) -> list[int | None]:
+    def _read(self, what: str, heads: list[BlockKey], take: Take | None, retention: float) -> list[int | None]:
         """Do :meth:`Values.read`, and lease the values."""
         if (channels := self._get_channels(changes=False)) is None:
-            sizes = Job(self._jobs, what, partial(self._values.read, heads, copy, retention), None).result()
+            sizes = Job(self._jobs, what, partial(self._values.read, heads, take, retention), None).result()
         else:
             with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-                found = calls.read(tuple(dict.fromkeys(heads)), copy and take_by_index(heads, copy), retention)
-            sizes = list(map(found.get, heads))
+                found = calls.read(heads, take, retention)
+            sizes = [size if size >= 0 else None for size in found]
         self._lease(heads, sizes)
         return sizes
 
@@ -141,12 +146,14 @@ class MooncakeClient(Client):
         """Begin a lease for each head with a result, and end those of the others."""
         with self._lock:
             now = time.monotonic()
-            read_at = self._read_at
-            for head, result in zip(heads, results, strict=True):
-                if result is not None:
-                    read_at[head] = now
-                elif head in read_at:
-                    del read_at[head]
+            if None not in results:
+                self._read_at.update(zip(heads, repeat(now)))
+            elif results.count(None) < len(results) or not self._read_at.keys().isdisjoint(heads):
+                for head, result in zip(heads, results, strict=True):
+                    if result is None:
+                        self._read_at.pop(head, None)
+                    else:
+                        self._read_at[head] = now
             if now - self._pruned_at > _LEASE_SECONDS:
                 self._prune_leases()
 

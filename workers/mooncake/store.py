@@ -171,7 +171,7 @@ class MooncakeDistributedStore:
 
     def batch_is_exist(self, keys: Sequence[str], options: object = None) -> list[int]:
         """Return 1 or 0 for each key, after prefetching its value from disk or peers."""
-        return self._call_batch(keys, lambda client: [int(size is not None) for size in client.find(keys)])
+        return self._call_batch(keys, lambda client: [0 if size is None else 1 for size in client.find(keys)])
 
     def remove(self, key: str, force: bool = False) -> int:
         """Remove a value. Without ``force``, that fails if this object has recently read it, found it or put it again."""

@@ -1,5 +1,6 @@
 // The submodule `pool`, with the per-block state of the sidecar's pools. kvstore/native_pool.pyi describes it.
 #include "bindings/support.hpp"
+#include "common/copying.hpp"
 #include "pool/adaptive.hpp"
 #include "pool/table.hpp"
 #include "pool/values.hpp"
@@ -425,9 +426,9 @@ void release(Table& t, Object hold, nb::dict anchors, double until, double now) 
 }
 
 // The contiguous memory of a Python object, which must keep it in place for as long as the result is used.
-std::string_view read_buffer(Object object) {
+std::string_view read_buffer(Object object, int flags = PyBUF_SIMPLE) {
     Py_buffer view;
-    if (PyObject_GetBuffer(object.ptr(), &view, PyBUF_SIMPLE)) throw nb::python_error();
+    if (PyObject_GetBuffer(object.ptr(), &view, flags)) throw nb::python_error();
     std::string_view memory(static_cast<const char*>(view.buf), view.len);
     PyBuffer_Release(&view);
     return memory;
@@ -448,6 +449,7 @@ ChangeLogs read_logs(Object logs) {
 
 // Returns the bytes of a name, which is a buffer or a string. `owner` keeps them alive if the name does not.
 std::string_view read_name(Object name, nb::object& owner) {
+    if (PyBytes_CheckExact(name.ptr())) return read_bytes(name);
     if (!PyUnicode_Check(name.ptr())) return read_buffer(name);
     Py_ssize_t size;
     if (const char* text = PyUnicode_AsUTF8AndSize(name.ptr(), &size)) return {text, static_cast<size_t>(size)};
@@ -458,22 +460,17 @@ std::string_view read_name(Object name, nb::object& owner) {
 }
 
 nb::object hash_names(nb::bytes seed, Object names, nb::bytes marker) {
-    constexpr size_t kBlockBytes = 128;
     require(seed.size() && marker.size() <= sizeof(Key::high), "the seed is empty, or the marker is too long");
-    std::vector<uint8_t> message(seed.size() + kBlockBytes);
-    memcpy(message.data(), seed.data(), seed.size());
-    return write_keys(read_all(names, [&](Object name) {
+    KeyHasher hasher;
+    for (Object name : names) {
         nb::object owner;
-        std::string_view text = read_name(name, owner);
-        size_t size = seed.size() + text.size();
-        message.resize(std::max(message.size(), size + kBlockBytes));
-        std::copy(text.begin(), text.end(), &message[seed.size()]);
-        memset(&message[size], 0, kBlockBytes);
-        uint8_t digest[sizeof(Key)];
-        hashing::Blake2b::hash(message.data(), size, digest);
-        memcpy(digest + offsetof(Key, high), marker.data(), marker.size());
-        return to_key({reinterpret_cast<const char*>(digest), sizeof digest}, false);
-    }));
+        hasher.add(read_bytes(seed), read_name(name, owner));
+    }
+    return write_all(hasher.finish(), [&](Key key) {
+        char* bytes = reinterpret_cast<char*>(&key);
+        memcpy(bytes + offsetof(Key, high), marker.data(), marker.size());
+        return write_bytes({bytes, sizeof key});
+    });
 }
 
 std::optional<FoundValues> find_values(Table& t, Object heads, Object memory, size_t block_bytes, size_t max_blocks,
@@ -504,6 +501,40 @@ nb::object use_values(Table& t, const FoundValues& found, Name space, Name tenan
     return write_keys(sampled);
 }
 
+// Copies values from the blocks of a pool to the callers' buffers. workers/client/store/value_blocks.py documents it.
+void scatter_values(Object pool, size_t block_bytes, std::vector<uint32_t> blocks, Object targets) {
+    // A smaller copy keeps the GIL, and leaves its bytes in the CPU's cache.
+    constexpr size_t kMinStreamedBytes = 256 << 10;
+    std::string_view memory = read_buffer(pool);
+    require(block_bytes >= sizeof(ValueHeader), "a block must have room for a header");
+    for (uint32_t block : blocks) require(block < memory.size() / block_bytes, "the block is outside the pool");
+    std::vector<std::pair<char*, Extent>> copies;
+    size_t total = 0;
+    for (Object target : targets) {
+        auto [first, nbytes, parts] = nb::cast<std::tuple<size_t, size_t, Object>>(target);
+        require(first < blocks.size() && nbytes <= (blocks.size() - first) * block_bytes - sizeof(ValueHeader), "too few blocks");
+        size_t position = first * block_bytes + sizeof(ValueHeader);  // in the concatenation of the blocks
+        const size_t end = position + nbytes;
+        for (Object part : parts) {
+            std::string_view out = read_buffer(part, PyBUF_WRITABLE);
+            for (size_t done = 0; done < out.size() && position < end;) {
+                size_t offset = position % block_bytes;
+                size_t length = std::min({out.size() - done, end - position, block_bytes - offset});
+                copies.push_back({const_cast<char*>(out.data()), {blocks[position / block_bytes] * block_bytes + offset, done, length}});
+                done += length;
+                position += length;
+            }
+        }
+        require(position == end, "the buffers are too short");
+        total += nbytes;
+    }
+    std::optional<ReleasedGil> released;
+    if (total >= kMinStreamedBytes) released.emplace();
+    auto source = reinterpret_cast<const uint8_t*>(memory.data());
+    for (const auto& [out, extent] : copies)
+        copy_extents(reinterpret_cast<uint8_t*>(out), source, &extent, 1, released ? kStreamBytes : SIZE_MAX);
+}
+
 [[gnu::cold]] void bind_values(nb::module_& m, nb::class_<Table>& table) {
     nb::class_<FoundValues>(m, "FoundValues")
         .def_ro("sizes", &FoundValues::sizes)
@@ -523,6 +554,7 @@ nb::object use_values(Table& t, const FoundValues& found, Name space, Name tenan
         });
     table.def("find_values", find_values).def("use_values", use_values);
     m.def("hash_names", hash_names);
+    m.def("scatter_values", scatter_values);
     m.def("find_changes", [](Object heads, Object logs) {
         ChangeLogs changes = read_logs(logs);
         return read_all(heads, [&](Object head) { return find_change(changes, read_key(head)); });

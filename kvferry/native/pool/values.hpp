@@ -61,15 +61,55 @@ inline uint64_t find_change(const ChangeLogs& logs, const Key& head) {
     return latest;
 }
 
-// Returns the key of a value's block. `index` is 1 for the block after the head.
-inline Key hash_value_block(const Key& head, const Key& nonce, uint32_t index) {
-    uint8_t message[128] = {};
-    memcpy(message, &head, sizeof head);
-    memcpy(message + sizeof head, &nonce, sizeof nonce);
-    memcpy(message + sizeof head + sizeof nonce, &index, sizeof index);
-    Key key;
-    hashing::Blake2b::hash(message, sizeof head + sizeof nonce + sizeof index, reinterpret_cast<uint8_t*>(&key));
-    return key;
+// Hashes messages into keys, several at a time where that is faster.
+class KeyHasher {
+public:
+    // Adds the message that is the concatenation of both arguments. It must not be empty.
+    void add(std::string_view start, std::string_view rest) {
+        const size_t size = start.size() + rest.size();
+        if (size > sizeof(Hash::Block)) {
+            flush();
+            std::string message = std::string(start).append(rest).append(sizeof(Hash::Block), '\0');
+            Hash::hash(reinterpret_cast<const uint8_t*>(message.data()), size, reinterpret_cast<uint8_t*>(&keys_.emplace_back()));
+            return;
+        }
+        messages_[num_pending_] = {};
+        char* message = reinterpret_cast<char*>(messages_[num_pending_].data());
+        std::copy(rest.begin(), rest.end(), std::copy(start.begin(), start.end(), message));
+        sizes_[num_pending_] = size;
+        if (++num_pending_ < Hash::kLanes) return;
+        keys_.resize(keys_.size() + Hash::kLanes);
+        Hash::hash_short(messages_, sizes_, reinterpret_cast<uint8_t*>(&keys_[keys_.size() - Hash::kLanes]));
+        num_pending_ = 0;
+    }
+
+    // Returns the keys in the order of their messages.
+    Keys finish() {
+        flush();
+        return std::move(keys_);
+    }
+
+private:
+    using Hash = hashing::Blake2b;
+
+    void flush() {
+        for (size_t index = 0; index < num_pending_; ++index) {
+            auto message = reinterpret_cast<const uint8_t*>(messages_[index].data());
+            Hash::hash(message, sizes_[index], reinterpret_cast<uint8_t*>(&keys_.emplace_back()));
+        }
+        num_pending_ = 0;
+    }
+
+    Keys keys_;
+    Hash::Block messages_[Hash::kLanes];
+    uint64_t sizes_[Hash::kLanes];
+    size_t num_pending_ = 0;
+};
+
+// Hashes the key of a value's block. `index` is 1 for the block after the head.
+inline void add_value_block(KeyHasher& hasher, const Key& head, const Key& nonce, uint32_t index) {
+    const Key root[] = {head, nonce};
+    hasher.add({reinterpret_cast<const char*>(root), sizeof root}, {reinterpret_cast<const char*>(&index), sizeof index});
 }
 
 struct FoundValues {
@@ -95,6 +135,8 @@ public:
         FoundValues found;
         found.sizes.assign(heads.size(), kDeferred);
         const Ids ids = find_heads(heads, logs);
+        std::vector<Value> values;
+        KeyHasher hasher;
         size_t num_blocks = 0;
         for (size_t index = 0; index < heads.size(); ++index) {
             const Key& head = heads[index];
@@ -108,17 +150,30 @@ public:
             memcpy(&header, get_block(ids[index]), sizeof header);
             if (!header.is_valid()) return std::nullopt;
             const size_t length = count_blocks(header);
-            const bool is_first = !num_blocks;
             num_blocks += length;
-            if (!is_first && num_blocks > max_blocks) continue;
+            if (!values.empty() && num_blocks > max_blocks) continue;
             if (header.stamp < min_stamp || is_changed(head, header, logs)) found.suspects.push_back(head);
-            if (append_chain(ids[index], header, length, found)) found.sizes[index] = header.nbytes;
-            else found.partial.push_back(head);
+            if (length > 1) add_value_block(hasher, head, header.nonce, 1);
+            values.push_back({index, ids[index], length, header.nbytes, header.nonce});
+        }
+        const Keys second_keys = hasher.finish();
+        const Key* second = second_keys.data();
+        for (const Value& value : values) {
+            if (append_chain(value, value.length > 1 ? second++ : nullptr, found)) found.sizes[value.index] = value.nbytes;
+            else found.partial.push_back(heads[value.index]);
         }
         return found;
     }
 
 private:
+    struct Value {
+        size_t index;  // in the request
+        Id head;
+        size_t length;  // in blocks
+        uint64_t nbytes;
+        Key nonce;
+    };
+
     const uint8_t* get_block(Id id) const { return memory_ + size_t{id - 1} * block_bytes_; }
 
     // A size that exceeds the pool counts as one more block than that has, so that sums cannot overflow.
@@ -144,21 +199,27 @@ private:
         return ids;
     }
 
-    // Adds a value's blocks to `found`, unless one is missing.
-    bool append_chain(Id head, const ValueHeader& header, size_t length, FoundValues& found) const {
-        const Tree& tree = table_.tree;
+    // Returns the value's block after `id`, which has the given `index`, or kNone.
+    Id find_next(const Value& value, Id id, uint32_t index) const {
+        // Unlike the head, which all puts to a key share, the later blocks have only children of their own put.
+        if (table_.tree.count_children(id) == 1) return table_.tree.get_first_child(id);
+        KeyHasher hasher;
+        add_value_block(hasher, table_.tree.get_key(value.head), value.nonce, index);
+        return table_.tree.find(hasher.finish()[0]);
+    }
+
+    // Adds a value's blocks to `found`, unless one is missing. `second` is the key after the head, if there is one.
+    bool append_chain(const Value& value, const Key* second, FoundValues& found) const {
         const size_t start = found.ids.size();
-        Id id = head;
+        Id id = value.head;
         for (size_t index = 1; id; ++index) {
             found.ids.push_back(id);
-            found.keys.push_back(tree.get_key(id));
-            if (index == length) {
+            found.keys.push_back(table_.tree.get_key(id));
+            if (index == value.length) {
                 found.ends.push_back(found.ids.size());
                 return true;
             }
-            // All puts to a key share the head, so its child may be of another put. The later keys belong to one put alone.
-            const bool has_own_child = index > 1 && tree.count_children(id) == 1;
-            id = has_own_child ? tree.get_first_child(id) : tree.find(hash_value_block(tree.get_key(head), header.nonce, index), id);
+            id = index == 1 ? table_.tree.find(*second, id) : find_next(value, id, index);
         }
         found.ids.resize(start);
         found.keys.resize(start);

@@ -26,6 +26,18 @@ public:
         std::memcpy(digest, state.data(), kKeyBytes);
     }
 
+    static constexpr size_t kLanes = 4;
+    using Block = std::array<uint64_t, 16>;
+
+    // Hashes kLanes messages of 1 to 128 bytes each, which are followed by zeros. With AVX2, it does all at once.
+    static void hash_short(const Block* messages, const uint64_t* sizes, uint8_t* digests) {
+#ifdef __x86_64__
+        if (__builtin_cpu_supports("avx2")) return hash_in_lanes(messages, sizes, digests);
+#endif
+        for (size_t lane = 0; lane < kLanes; ++lane)
+            hash(reinterpret_cast<const uint8_t*>(messages[lane].data()), sizes[lane], digests + lane * kKeyBytes);
+    }
+
 private:
     static constexpr std::array<uint64_t, 8> kInitial = {
         0x6a09e667f3bcc908, 0xbb67ae8584caa73b, 0x3c6ef372fe94f82b, 0xa54ff53a5f1d36f1,
@@ -37,20 +49,24 @@ private:
         0x2c6a0b834d75fe19, 0xc51fed4a0763928b, 0xdb7ec13950f4862a, 0x6fe9b308c2d714a5, 0xa2847615fb9e3cd0,
     };
 
-    static uint64_t rotate(uint64_t word, int bits) { return word >> bits | word << (64 - bits); }
-
-    // One of the 96 mixing steps. Each round mixes the four columns and then the four diagonals.
-    template <size_t kStep>
-    [[gnu::always_inline]] static void mix(uint64_t* v, const uint64_t* words) {
-        constexpr size_t column = kStep % 4, slant = kStep / 4 % 2, pair = kOrders[kStep / 8 % 10] >> (56 - kStep % 8 * 8) & 0xFF;
-        uint64_t &a = v[column], &b = v[4 + (column + slant) % 4];
-        uint64_t &c = v[8 + (column + 2 * slant) % 4], &d = v[12 + (column + 3 * slant) % 4];
-        a += b + words[pair >> 4], d = rotate(d ^ a, 32), c += d, b = rotate(b ^ c, 24);
-        a += b + words[pair & 15], d = rotate(d ^ a, 16), c += d, b = rotate(b ^ c, 63);
+    template <int kBits, typename Word>
+    [[gnu::always_inline]] static void xor_and_rotate(Word& word, const Word& other) {
+        word ^= other;
+        word = word >> kBits | word << (64 - kBits);
     }
 
-    template <size_t... kSteps>
-    [[gnu::always_inline]] static void mix_all(uint64_t* v, const uint64_t* words, std::index_sequence<kSteps...>) {
+    // One of the 96 mixing steps. Each round mixes the four columns and then the four diagonals.
+    template <size_t kStep, typename Word>
+    [[gnu::always_inline]] static void mix(Word* v, const Word* words) {
+        constexpr size_t column = kStep % 4, slant = kStep / 4 % 2, pair = kOrders[kStep / 8 % 10] >> (56 - kStep % 8 * 8) & 0xFF;
+        Word &a = v[column], &b = v[4 + (column + slant) % 4];
+        Word &c = v[8 + (column + 2 * slant) % 4], &d = v[12 + (column + 3 * slant) % 4];
+        a += b + words[pair >> 4], xor_and_rotate<32>(d, a), c += d, xor_and_rotate<24>(b, c);
+        a += b + words[pair & 15], xor_and_rotate<16>(d, a), c += d, xor_and_rotate<63>(b, c);
+    }
+
+    template <typename Word, size_t... kSteps>
+    [[gnu::always_inline]] static void mix_all(Word* v, const Word* words, std::index_sequence<kSteps...>) {
         (mix<kSteps>(v, words), ...);
     }
 
@@ -63,6 +79,24 @@ private:
         mix_all(v, words, std::make_index_sequence<96>());
         for (size_t i = 0; i < 8; ++i) state[i] ^= v[i] ^ v[i + 8];
     }
+
+#ifdef __x86_64__
+    [[gnu::target("avx2")]] static void hash_in_lanes(const Block* messages, const uint64_t* sizes, uint8_t* digests) {
+        using Lanes [[gnu::vector_size(kLanes * sizeof(uint64_t))]] = uint64_t;
+        std::array<uint64_t, 8> state = kInitial;
+        state[0] ^= 0x01010000 | kKeyBytes;
+        Lanes v[16], words[16];
+        for (size_t i = 0; i < 16; ++i) words[i] = Lanes{messages[0][i], messages[1][i], messages[2][i], messages[3][i]};
+        for (size_t i = 0; i < 8; ++i) v[i] = Lanes{} + state[i], v[i + 8] = Lanes{} + kInitial[i];
+        v[12] ^= Lanes{sizes[0], sizes[1], sizes[2], sizes[3]};
+        v[14] = ~v[14];
+        mix_all(v, words, std::make_index_sequence<96>());
+        for (size_t lane = 0; lane < kLanes; ++lane) {
+            const uint64_t digest[] = {state[0] ^ v[0][lane] ^ v[8][lane], state[1] ^ v[1][lane] ^ v[9][lane]};
+            std::memcpy(digests + lane * kKeyBytes, digest, kKeyBytes);
+        }
+    }
+#endif
 };
 
 // Returns the concatenated keys of kvferry.keys.block_keys, given the chain's root. They are stored data.

@@ -186,9 +186,8 @@ class Catalog:
             marker: The bytes within a key that identify the tenant.
             after: Keys that sort before this one may be skipped.
         """
-        for keys in self._pool.scan_keys():
-            marked = (key for key in keys if get_marker(key) == marker)
-            yield [key for key in marked if (entry := self.get(key)) is None or entry.parent is None]
+        for keys in self._pool.scan_roots():
+            yield [key for key in keys if get_marker(key) == marker]
             await asyncio.sleep(0)
         if len(marker) == MARKER_BYTES:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice, repeat
 from operator import is_not
+from typing import NamedTuple
 
 from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting
@@ -17,6 +20,8 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import Stage
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.layout import differences, render_differences
 from kvferry.stored import STORE_SOURCES, Lookup, MissCount, MissReason, NamespaceUse
@@ -31,6 +36,7 @@ _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
 _EVENTS_PER_STEP = 1024  # Processing this many of the pool's store and evict events blocks the event loop for about 1 ms.
+_MAX_UNEXPLAINED = 1 << 14
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
@@ -43,6 +49,14 @@ class _Use:
     # The number of looked-up blocks for each miss reason. The key None counts the hits.
     blocks: Counter[MissReason | None] = field(default_factory=Counter)
     sent_bytes: int = 0
+
+
+class _MissedValues(NamedTuple):
+    """The heads that lookups missed while the pool's journal ended at ``position``."""
+
+    position: int
+    use: _Use
+    heads: list[BlockKey]
 
 
 class Lookups:
@@ -61,6 +75,9 @@ class Lookups:
         self._chains: deque[tuple[RequestId, bytes]] = deque()
         self._chain_bytes = 0
         self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
+        # Misses of values are explained in the background, because following the journal takes longer than their lookup.
+        self._unexplained: deque[_MissedValues] = deque()
+        self._num_unexplained = 0
 
     def serve(self, store: Store) -> None:
         """Switch to tracking lookups in ``store``, which replaces the previous block store when the model or KV layout changes.
@@ -68,6 +85,7 @@ class Lookups:
         If only the layout has changed, remember the discarded blocks' keys, so that later misses on them are attributed to that
         change.
         """
+        self._explain_values(math.inf)
         before = self._store
         self._store = store
         self._position = 0
@@ -112,10 +130,13 @@ class Lookups:
         if self._store is None or not missing:
             return
         self._store.ask(lambda pool, _: pool.count_value_misses(missing))
-        if self._apply_journal(self._store) == _EVENTS_PER_STEP:
+        position = self._store.position
+        if not self._unexplained or self._unexplained[-1].position != position or self._unexplained[-1].use is not use:
+            self._unexplained.append(_MissedValues(position, use, []))
+        self._unexplained[-1].heads.extend(missing)
+        self._num_unexplained += len(missing)
+        if self._num_unexplained > _MAX_UNEXPLAINED:
             self._is_behind.set()
-        for part in self.misses.explain(missing, bytes(len(missing)), self._clock.now()):
-            use.blocks[part.missed] += part.blocks
 
     def count_reuse(self, request: Acquire, acquired: Acquired) -> None:
         """Update the cache hit statistics of each storage tier for a prompt that an engine is about to prefill.
@@ -155,6 +176,9 @@ class Lookups:
 
     def uses(self) -> tuple[NamespaceUse, ...]:
         """Return the counters of each namespace that is active or has a quota, least recently used first."""
+        if self._store is not None and self._unexplained:
+            self._apply_journal(self._store)
+            self._explain_values(math.inf)
         limited = self._store.ask(lambda pool, _: list(pool.quotas.limits)) if self._store else []
         unused = {namespace: _Use() for namespace in limited if namespace not in self._uses}
         return tuple(self._summarize(namespace, use) for namespace, use in {**unused, **self._uses}.items())
@@ -210,15 +234,35 @@ class Lookups:
         If the pool's event log has overflowed, skip to its end and return the maximum batch size, so that the caller polls again
         at once.
         """
-        columns = store.ask(lambda pool, _: pool.tree.journal.read_columns(self._position, _EVENTS_PER_STEP))
-        if columns is None:
-            self._position = store.position
-            return _EVENTS_PER_STEP
-        keys, details = columns
-        if keys:
+        start = self._position
+        end = start + _EVENTS_PER_STEP
+        while self._position < end:
+            self._explain_values(self._position)
+            step_end = min(end, self._unexplained[0].position) if self._unexplained else end
+            columns = store.ask(partial(_read_journal, self._position, step_end))
+            if columns is None:
+                self._position = store.position
+                return _EVENTS_PER_STEP
+            keys, details = columns
+            if not keys:
+                break
             self._position += len(keys)
             self.misses.apply(dict(zip(keys, details, strict=True)), self._clock.now())
-        return len(keys)
+        return self._position - start
+
+    def _explain_values(self, position: float) -> None:
+        """Count the reasons for the misses of values up to ``position`` in the journal."""
+        while self._unexplained and self._unexplained[0].position <= position:
+            _, use, heads = self._unexplained.popleft()
+            self._num_unexplained -= len(heads)
+            for part in self.misses.explain(heads, bytes(len(heads)), self._clock.now()):
+                use.blocks[part.missed] += part.blocks
+
+
+def _read_journal(
+    start: int, end: int, pool: BlockPool, _: float
+) -> tuple[list[BlockKey], list[BlockKey | Removal | None]] | None:
+    return pool.tree.journal.read_columns(start, end - start)
 
 
 def _belongs_to(recorded: str, request: str) -> bool:

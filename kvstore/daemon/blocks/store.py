@@ -113,6 +113,7 @@ class Store:
     ) -> None:
         self.layout = layout
         self.stored_layout = layout
+        self.block_bytes = layout.block_bytes
         self.quotas = quotas
         self.fingerprint = fingerprint
         self.weights = fingerprint.digest()
@@ -377,6 +378,10 @@ class Store:
         with self._lock:
             self._pool.pass_time(self._clock.now())
             return self._pool.find_values(query)
+
+    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float) -> None:
+        with self._lock:
+            self._pool.use_values(found, namespace, retention_seconds)
 
     def peek(self, key: BlockKey) -> Block | None:
         """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""

@@ -40,18 +40,19 @@ class Deleter:
     _deletions: Deletions = field(default_factory=Deletions)
 
     def try_delete_values(self, heads: Sequence[BlockKey], respond: Callable[[DeletedValues], None]) -> bool:
-        """Do :meth:`delete_values` and respond, unless that has to wait for a disk."""
+        """Do :meth:`delete_values` and respond, unless that has to wait for a disk, a reader or a pin."""
         storage = self.gate.order.storage
         if self.disk is not None or (storage is not None and storage.may_have_to_save):
             return False
         store = self.state.last_generation.store
-        found = bytes([block is not None for block in store.find(heads)])
+        blocks = list(map(store.peek, heads))
+        for block in blocks:
+            if block is not None and (block.holders or block.pin is Pin.HARD):
+                return False
         self.gate.record_deletes(heads)
+        respond(DeletedValues(bytes([block is not None for block in blocks]), is_done=True))
         store.evict(heads)
-        is_done = store.find(heads).count(None) == len(heads)
-        respond(DeletedValues(found, is_done))
-        if not is_done or not self._deletions.is_empty:
-            self._end_deletions(store, heads)
+        self._deletions.end(heads)
         return True
 
     async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:

@@ -186,12 +186,10 @@ class Sweeper:
 
     def _select_dead(self, keys: Iterable[BlockKey]) -> list[BlockKey]:
         """Return those of ``keys`` whose data has been replaced, deleted or erased."""
-        dead = []
-        for key in keys:
+        listed = list(keys)
+        for key in listed:
             self._held.pop(key, None)
-            if self._gate.is_dead(key):
-                dead.append(key)
-        return dead
+        return self._gate.select_dead(listed)
 
     async def _discard(self, list_dead: Callable[[], list[BlockKey]], scope: Scope | None = None) -> None:
         """Evict dead blocks and their descendants in pieces, and count them for the erase of ``scope``.

@@ -40,7 +40,7 @@ class ValuePool:
         state.require_allocator(engine=False)
         self.members.require(owner)
         store = state.generation.store
-        if state.worker.role is not Role.STORE or store.layout.order != CROSS_LAYER or store.layout.block_bytes < HEADER_BYTES:
+        if state.worker.role is not Role.STORE or store.layout.order != CROSS_LAYER or store.block_bytes < HEADER_BYTES:
             raise ProtocolError(f"{state.address} cannot have values", why="it is not a client's store pool")
         return store
 
@@ -54,7 +54,7 @@ class ValuePool:
         """Return the keys of the value that starts in ``block``, or none if it has more than ``max_blocks``."""
         generation = self.state.generation
         memory = generation.regions.memory(_ARENA_REGION).data
-        return read_keys(memory, head, block, generation.store.layout.block_bytes, max_blocks)[1]
+        return read_keys(memory, head, block, generation.store.block_bytes, max_blocks)[1]
 
     def release_soon(self, store: Store, owner: OwnerId) -> None:
         """Release blocks only after the response, so that the work overlaps with the client preparing its next call."""

@@ -98,8 +98,7 @@ class ValueReads:
         if needs_hold:
             store.ask(lambda pool, _: pool.count_lookup(pool.keys_of(owner)))
         elif found.num_blocks:
-            seconds = min(request.retention_seconds, self.holds.max_retention_seconds)
-            store.ask(lambda pool, _: pool.use_values(found, namespace, seconds))
+            store.use_values(found, namespace, min(request.retention_seconds, self.holds.max_retention_seconds))
         if needs_hold and request.only_sizes:
             self.pool.release(owner)
         self.lookups.count_values(namespace, found.num_blocks, missing)

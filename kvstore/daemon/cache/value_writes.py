@@ -45,7 +45,7 @@ class ValueWrites:
         owner = request.owner
         store = self.pool.require_store(owner)
         room = self.pool.count_room(store, request.namespace)
-        block_bytes = store.layout.block_bytes
+        block_bytes = store.block_bytes
         sizes = []
         num_blocks = 0
         for nbytes, exists in zip(request.sizes, self.gate.probe(request.heads), strict=True):

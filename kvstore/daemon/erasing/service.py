@@ -266,7 +266,7 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray) -> str:
     the removal from disk failed.
     """
     async for keys in _split(heads):
-        if dead := list(filter(gate.is_dead, keys)):
+        if dead := gate.select_dead(keys):
             gate.discard_all(dead)
     disk = gate.disk
     store = state.store_or_none

@@ -258,6 +258,12 @@ class Gate:
             return False
         return self._is_stale(store, key, self.read_version(key), namespace)
 
+    def select_dead(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
+        """Return those of ``keys`` for which :meth:`is_dead` holds."""
+        if self.order.is_empty or (store := self._state.store_or_none) is None:
+            return []
+        return [key for key, _, _, is_stale, _ in self._check_each(store, keys, NO_NAMESPACE) if is_stale]
+
     def find_values(
         self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int, skipped: Collection[BlockKey] = ()
     ) -> FoundValues:
@@ -270,7 +276,7 @@ class Gate:
         logs = [log.get_index() for log in self.order.list_used_logs()]
         memory = self._get_arena().data
         while True:
-            found = store.find_values(ValueQuery(heads, memory, store.layout.block_bytes, max_blocks, min_stamp, logs, skipped))
+            found = store.find_values(ValueQuery(heads, memory, store.block_bytes, max_blocks, min_stamp, logs, skipped))
             stale = [head for head in found.suspects if self._is_stale(store, head, self.read_version(head), namespace)]
             if not stale:
                 return found

@@ -75,7 +75,7 @@ class Adaptive(Policy):
 
     def count_value_misses(self, heads: Sequence[BlockKey]) -> None:
         visits = self._history.find_visits(heads)
-        super().count_value_misses([head for head, visit in zip(heads, visits, strict=True) if visit])
+        super().count_value_misses(list(compress(heads, visits)))
 
     def expect_values(self) -> None:
         self._history.expect_values()

@@ -14,6 +14,7 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.values import ValueQuery
 from kvferry.kvstore.value_batches import DEFERRED, MISSING
 from kvferry.kvstore.value_heads import HEAD_MAGIC, NEW_HEADER, Header
+from kvferry.workers.client.store.value_blocks import scatter_values
 from kvferry.workers.client.store.value_format import hash_keys
 
 BLOCK = 128
@@ -104,10 +105,33 @@ def test_suspects_are_the_values_that_are_older_than_the_limit_or_than_a_change(
 def test_keys_are_hashed_with_blake2b(is_native, monkeypatch):
     monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
     seed = bytes(range(32))
-    names = ["é", "\ud800", *("x" * length for length in (300, 225, 224, 97, 96, 95, 0))]
+    names = ["é", "\ud800", *("x" * length for length in (300, 225, 224, 97, 96, 95, 0, 1, 2, 3, 4, 5, 6))]
     encoded = [name.encode(errors="surrogatepass") for name in names]
     digests = [hashlib.blake2b(seed + name, digest_size=16).digest() for name in encoded]
     assert hash_keys(seed, iter(names)) == hash_keys(seed, list(map(bytearray, encoded))) == digests
     assert hash_keys(seed, encoded, b"mark") == [each[:8] + b"mark" + each[12:] for each in digests]
     with pytest.raises(errors.InvalidRequestError, match="string or bytes"):
         hash_keys(seed, ["key", 1])
+
+
+@pytest.mark.parametrize("is_native", [True, False])
+@pytest.mark.parametrize("block_bytes", [64, 128 << 10])
+def test_values_are_scattered_from_any_blocks_to_any_buffers(is_native, block_bytes, monkeypatch):
+    monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
+    pool = np.random.default_rng(0).integers(1, 256, (8, block_bytes), np.uint8)
+    blocks = [7, 2, 3, 0, 5]
+    sizes = {0: 0, 1: 3 * block_bytes - 63}
+    outs = {first: np.zeros(nbytes + 9, np.uint8) for first, nbytes in sizes.items()}
+    targets = [(first, nbytes, np.split(outs[first], [3, 3, 70])) for first, nbytes in sizes.items()]
+    scatter_values(pool.ravel(), block_bytes, blocks, targets)
+    for first, nbytes in sizes.items():
+        assert outs[first].tobytes() == pool[blocks[first:]].tobytes()[64 : 64 + nbytes] + bytes(9)
+
+
+@needs_core
+def test_native_copy_stays_within_the_pool_and_the_buffers():
+    pool = np.zeros(2 * BLOCK, np.uint8)
+    out = np.zeros(BLOCK, np.uint8)
+    for blocks, first, nbytes in (([2], 0, 1), ([0], 1, 0), ([0], 0, BLOCK - 63), ([0, 1], 0, BLOCK + 1)):
+        with pytest.raises(ValueError, match=r"outside the pool|too few blocks|too short"):
+            scatter_values(pool, BLOCK, blocks, [(first, nbytes, [out])])

@@ -10,7 +10,7 @@ import pytest
 
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.proto.codec.framed import BlockingChannel
-from kvferry.workers.client.store import blocking_calls
+from kvferry.workers.client.store import blocking_calls, values
 from kvferry.workers.mooncake import client
 from tests.workers.client.store.values import make
 from tests.workers.conftest import wait_until
@@ -83,14 +83,14 @@ def test_arena_stays_mapped_until_a_running_copy_has_ended(open_mooncake, start_
     arena = channels.attachment.arena
     is_copying = threading.Event()
     may_go_on = threading.Event()
-    read_values = blocking_calls.read_values
+    list_views = values.list_views
 
     def read_late(*arguments):
         is_copying.set()
         may_go_on.wait(60)
-        read_values(*arguments)
+        return list_views(*arguments)
 
-    monkeypatch.setattr(blocking_calls, "read_values", read_late)
+    monkeypatch.setattr(values, "list_views", read_late)
     with ThreadPoolExecutor(2) as threads:
         reading = threads.submit(store.get, "key")
         assert is_copying.wait(60)

@@ -23,6 +23,7 @@ class ThreadChannels:
 
     def __init__(self, jobs: Jobs, attachment: Attachment, socket_dir: Path) -> None:
         self.attachment = attachment
+        self.block_bytes = attachment.attached.layout.block_bytes
         self.is_open = True
         self._jobs = jobs
         self._socket_dir = socket_dir
@@ -32,7 +33,6 @@ class ThreadChannels:
 
     def take(self) -> BlockingChannel:
         """Return a channel for the calling thread alone. Raises KvferryError if the session or the client has ended."""
-        self._jobs.require_same_process()
         try:
             channel = self._idle.pop()
         except IndexError:

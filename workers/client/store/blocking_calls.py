@@ -19,7 +19,7 @@ from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.types import OwnerId
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.store.blocks import MAX_UNCONFIRMED_SECONDS
-from kvferry.workers.client.store.value_blocks import NewValue, Take, read_values, write_values
+from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
 from kvferry.workers.client.store.value_calls import RETRY_SECONDS, split_batches
 from kvferry.workers.session.holds import VALUE_CALL_SECONDS
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 class BlockingCalls:
     """A context manager for the calls of one operation, which must end within ``timeout`` seconds.
 
-    Methods raise KvferryError. Heads must be distinct.
+    Methods raise KvferryError. The heads of a write or a delete must be distinct.
     """
 
     __slots__ = ("_attachment", "_channel", "_channels", "_deadline", "_holder", "_namespace", "_timeout")
@@ -55,28 +55,20 @@ class BlockingCalls:
         finally:
             self._channels.give_back(self._channel)
 
-    def read(self, heads: tuple[BlockKey, ...], take: Take | None, retention: float) -> dict[BlockKey, int]:
-        """Do :meth:`ValueCalls.read`."""
-        sizes: dict[BlockKey, int] = {}
-        for wanted in split_batches(heads):
+    def read(self, heads: Sequence[BlockKey], take: Take | None, retention: float) -> Sequence[int]:
+        """Do :meth:`ValueCalls.read`, but return the size of each value or MISSING. Heads may be repeated."""
+        sizes = dict.fromkeys(heads, DEFERRED)
+        for wanted in split_batches(tuple(sizes)):
             batch = tuple(wanted)
             while batch:
-                started = time.monotonic()
-                request = LeaseValues(self._begin_hold(), batch, self._namespace, retention, take is None)
-                held = self._ask(api.LEASE_VALUES, request)
-                hits = {head: nbytes for head, nbytes in zip(batch, held.sizes, strict=True) if nbytes >= 0}
-                if hits and take is not None:
-                    block_bytes = self._attachment.attached.layout.block_bytes
-                    read_values(self._attachment.arena.array, block_bytes, held.blocks, hits, take)
-                    self._release(request.owner, started)
-                self._holder = None
-                sizes.update(hits)
-                if DEFERRED not in held.sizes:
-                    break
-                batch = tuple(head for head, result in zip(batch, held.sizes, strict=True) if result == DEFERRED)
-                if len(batch) == len(held.sizes):
+                results = self._read_batch(batch, take, retention)
+                if DEFERRED not in results and len(results) == len(heads):
+                    return results
+                sizes.update(zip(batch, results, strict=True))
+                batch = tuple(head for head in batch if sizes[head] == DEFERRED)
+                if len(batch) == len(results):
                     sleep(RETRY_SECONDS)
-        return sizes
+        return [sizes[head] for head in heads]
 
     def write(self, values: Sequence[NewValue]) -> list[NewValue]:
         """Do :meth:`ValueCalls.write`, without a key salt or a retention time."""
@@ -84,14 +76,13 @@ class BlockingCalls:
         for wanted in split_batches(values):
             batch = wanted
             while batch:
-                owner = self._begin_hold()
+                owner = self._holder = self._channels.name_owner()
                 heads = tuple([value.head for value in batch])
                 sizes = tuple([value.nbytes for value in batch])
                 held = self._ask(api.RESERVE_VALUES, ReserveValues(owner, heads, sizes, self._namespace, 0.0, ""))
                 if reserved := [value for value, result in zip(batch, held.sizes, strict=True) if result >= 0]:
-                    block_bytes = self._attachment.attached.layout.block_bytes
                     nonce = secrets.token_bytes(NONCE_BYTES)
-                    write_values(self._attachment.arena.array, block_bytes, held.blocks, reserved, nonce)
+                    write_values(self._attachment.arena.array, self._channels.block_bytes, held.blocks, reserved, nonce)
                     refused.update(self._ask(api.COMMIT_VALUES, CommitValues(owner, tuple([each.head for each in reserved]))))
                 self._holder = None
                 refused.update(head for head, result in zip(heads, held.sizes, strict=True) if result == EXISTS)
@@ -102,16 +93,19 @@ class BlockingCalls:
         """Try once to delete at most one batch of values."""
         return self._ask(api.DELETE_VALUES, heads)
 
-    def _begin_hold(self) -> OwnerId:
-        self._holder = self._channels.name_owner()
-        return self._holder
-
-    def _release(self, owner: OwnerId, started: float) -> None:
-        """Release the blocks of a read that began at ``started``. A slow one waits for the response, as in ``confirm_read``."""
-        if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:
-            self._ask(api.RELEASE, owner)
-        else:
-            self._channel.post(api.RELEASE, owner)
+    def _read_batch(self, heads: tuple[BlockKey, ...], take: Take | None, retention: float) -> tuple[int, ...]:
+        started = time.monotonic()
+        owner = self._holder = self._channels.name_owner()
+        held = self._ask(api.LEASE_VALUES, LeaseValues(owner, heads, self._namespace, retention, take is None))
+        if held.blocks and take is not None:
+            hits = {head: nbytes for head, nbytes in zip(heads, held.sizes, strict=True) if nbytes >= 0}
+            take(self._attachment.arena.array, self._channels.block_bytes, held.blocks, hits)
+            if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:  # See ``confirm_read``.
+                self._ask(api.RELEASE, owner)
+            else:
+                self._channel.post(api.RELEASE, owner)
+        self._holder = None
+        return held.sizes
 
     def _ask(self, method: rpc.Rpc[Any, T], request: object) -> T:
         """Call the sidecar, and retry for as long as it reports that it has no free blocks, or that its disk or peer is busy."""

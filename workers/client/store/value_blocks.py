@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore import native_pool
 from kvferry.kvstore.value_heads import HEAD_MAGIC, HEADER_BYTES, NEW_HEADER, count_blocks
 from kvferry.types import BlockId
 from kvferry.workers.client.memory.arrays import copy_bytes
@@ -23,8 +24,8 @@ Parts = Sequence[Bytes]
 Views = list[memoryview]
 """The ranges of pool memory that, concatenated, form one value."""
 
-Take = Callable[[BlockKey, Views, int], None]
-"""Gets the head, the bytes and the size of a value while the sidecar holds it."""
+Take = Callable[[Bytes, int, Sequence[BlockId], Mapping[BlockKey, int]], None]
+"""Gets the pool, its block size, the blocks of some values while the sidecar holds them, and those values' sizes by head."""
 
 
 class NewValue(NamedTuple):
@@ -60,11 +61,14 @@ def list_views(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: 
     return located
 
 
-def read_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: Mapping[BlockKey, int], take: Take) -> None:
-    """Pass each value to ``take``. ``sizes`` has the head and the size of those that occupy ``blocks`` one after another."""
-    located = list_views(pool, block_bytes, blocks, list(sizes.values()))
-    for (head, nbytes), views in zip(sizes.items(), located, strict=True):
-        take(head, views, nbytes)
+def scatter_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], targets: Sequence[tuple[int, int, Parts]]) -> None:
+    """Copy values to the start of buffers. A target has the index in ``blocks`` of a value's head, its size and its buffers."""
+    if native_pool.IS_AVAILABLE:
+        native_pool.scatter_values(pool, block_bytes, blocks, targets)
+        return
+    for first, nbytes, parts in targets:
+        [views] = list_views(pool, block_bytes, blocks[first : first + count_blocks(nbytes, block_bytes)], [nbytes])
+        copy_views([part.data for part in parts], views)
 
 
 def write_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], values: Sequence[NewValue], nonce: bytes) -> None:

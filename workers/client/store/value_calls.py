@@ -15,7 +15,7 @@ from kvferry.kvstore.value_batches import DEFERRED, EXISTS, MAX_VALUES
 from kvferry.kvstore.value_heads import NONCE_BYTES
 from kvferry.types import BlockId
 from kvferry.workers.client.store.blocks import StoreSession, confirm_read, run_copy
-from kvferry.workers.client.store.value_blocks import NewValue, Take, read_values, write_values
+from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import run_windowed
 
@@ -78,7 +78,7 @@ class ValueCalls:
 
     async def copy_out(self, blocks: Sequence[BlockId], sizes: dict[BlockKey, int], take: Take) -> None:
         block_bytes = self.attachment.attached.layout.block_bytes
-        await run_copy(partial(read_values, self.attachment.arena.array, block_bytes, blocks, sizes, take), sum(sizes.values()))
+        await run_copy(partial(take, self.attachment.arena.array, block_bytes, blocks, sizes), sum(sizes.values()))
 
 
 def split_batches(items: Sequence[T]) -> list[Sequence[T]]:

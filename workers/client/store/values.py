@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import repeat
 from typing import Any, TypeVar
 
@@ -17,10 +16,11 @@ from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedEr
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
 from kvferry.kvstore.value_batches import MAX_VALUES
-from kvferry.kvstore.value_heads import ListedValues, ListValues
+from kvferry.kvstore.value_heads import ListedValues, ListValues, count_blocks
 from kvferry.proto.codec import api, rpc
+from kvferry.types import BlockId
 from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, count_max_keys, probe
-from kvferry.workers.client.store.value_blocks import NewValue, Parts, Take, Views, copy_views
+from kvferry.workers.client.store.value_blocks import NewValue, Parts, Take, list_views, scatter_values
 from kvferry.workers.client.store.value_calls import ValueCalls
 from kvferry.workers.client.store.value_format import HEADER_BYTES
 from kvferry.workers.device.pages import Bytes
@@ -29,9 +29,6 @@ from kvferry.workers.session.attachment import Attachment
 __all__ = ["Parts", "Values", "count_bytes"]
 
 T = TypeVar("T")
-
-Copy = Callable[[int, Views, int], None]
-"""Gets a value's index in the request, its bytes and its size while the sidecar holds it."""
 
 # The maximum number of keys per delete RPC. It keeps each RPC short, because deleting may have to wait for disk I/O.
 _MAX_DELETES = 256
@@ -120,7 +117,7 @@ class Values:
 
     async def get(self, heads: Sequence[BlockKey], retention: float) -> list[bytes | None]:
         values: list[bytes | None] = [None] * len(heads)
-        await self.read(heads, partial(join_value, values), retention)
+        await self.read(heads, join_into(values, heads), retention)
         return values
 
     async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
@@ -130,12 +127,12 @@ class Values:
         InvalidRequestError if a buffer is too small.
         """
 
-        def copy(index: int, views: Views, nbytes: int) -> None:
+        def require_room(index: int, nbytes: int) -> bool:
             if nbytes > (room := len(outs[index])):
                 raise InvalidRequestError(f"value {index} has {nbytes} bytes, but its buffer has only {room}", field="out")
-            copy_views([outs[index].data], views)
+            return True
 
-        return await self.read(heads, copy, retention)
+        return await self.read(heads, scatter_into([(out,) for out in outs], heads, require_room), retention)
 
     async def get_parts(
         self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
@@ -144,16 +141,17 @@ class Values:
 
         A value is copied only if ``fits(value size, total size of its buffers)`` is true.
         """
-        return await self.read(heads, partial(scatter_value, outs, fits), 0.0)
+        take = scatter_into(outs, heads, lambda index, nbytes: fits(nbytes, count_bytes(outs[index])))
+        return await self.read(heads, take, 0.0)
 
     async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
         """Fetch each value into the sidecar's memory, and return its size in bytes, or None on a miss."""
         return await self.read(heads, None, retention)
 
-    async def read(self, heads: Sequence[BlockKey], copy: Copy | None, retention: float) -> list[int | None]:
-        """Pass each stored value to ``copy``, if given. Return each size, or None for a miss."""
+    async def read(self, heads: Sequence[BlockKey], take: Take | None, retention: float) -> list[int | None]:
+        """Pass the stored values to ``take``, if given. Return each size, or None for a miss."""
         calls = self._make_calls(await self._store.use(), retention)
-        sizes = await calls.read(list(dict.fromkeys(heads)), copy and take_by_index(heads, copy))
+        sizes = await calls.read(list(dict.fromkeys(heads)), take)
         return list(map(sizes.get, heads))
 
     async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
@@ -227,26 +225,41 @@ def count_bytes(parts: Parts) -> int:
     return len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
 
 
-def join_value(values: list[bytes | None], index: int, views: Views, _: int) -> None:
-    values[index] = b"".join(views)
+def join_into(values: list[bytes | None], heads: Sequence[BlockKey]) -> Take:
+    """Return a function that puts each value into ``values``, at every index at which ``heads`` has it."""
+    indices = _index_heads(heads)
+
+    def take(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: Mapping[BlockKey, int]) -> None:
+        for head, views in zip(sizes, list_views(pool, block_bytes, blocks, list(sizes.values())), strict=True):
+            value = b"".join(views)
+            for index in indices[head]:
+                values[index] = value
+
+    return take
 
 
-def scatter_value(outs: Sequence[Parts], fits: Callable[[int, int], bool], index: int, views: Views, nbytes: int) -> None:
-    if fits(nbytes, count_bytes(outs[index])):
-        copy_views([part.data for part in outs[index]], views)
+def scatter_into(outs: Sequence[Parts], heads: Sequence[BlockKey], accepts: Callable[[int, int], bool]) -> Take:
+    """Return a function that copies each value to its buffers in ``outs``, if ``accepts(index, value size)`` is true."""
+    indices = _index_heads(heads)
+
+    def take(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], sizes: Mapping[BlockKey, int]) -> None:
+        targets = []
+        first = 0
+        for head, nbytes in sizes.items():
+            for index in indices[head]:
+                if accepts(index, nbytes):
+                    targets.append((first, nbytes, outs[index]))  # noqa: PERF401 - a comprehension would cost a call for each value
+            first += count_blocks(nbytes, block_bytes)
+        scatter_values(pool, block_bytes, blocks, targets)
+
+    return take
 
 
-def take_by_index(heads: Sequence[BlockKey], copy: Copy) -> Take:
-    """Return a function that passes a value to ``copy`` once for each index at which ``heads`` has it."""
+def _index_heads(heads: Sequence[BlockKey]) -> dict[BlockKey, list[int]]:
     indices: dict[BlockKey, list[int]] = {}
     for index, head in enumerate(heads):
         indices.setdefault(head, []).append(index)
-
-    def take(head: BlockKey, views: Views, nbytes: int) -> None:
-        for index in indices[head]:
-            copy(index, views, nbytes)
-
-    return take
+    return indices
 
 
 async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:

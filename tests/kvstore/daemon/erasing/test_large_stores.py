@@ -131,7 +131,7 @@ def test_erase_of_a_model_evicts_in_pieces_and_checks_no_block_by_itself(erase, 
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
     pieces = record(Gate, "discard_all", lambda num_discarded, *_: num_discarded)
-    checks = record(Gate, "is_dead")
+    checks = record(Gate, "_is_stale")
     assert erase([worker.sidecar], "--model=m")[0] == 0
     assert sum(pieces) == num_stored
     assert max(pieces) <= 2048
