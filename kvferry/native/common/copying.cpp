@@ -20,6 +20,21 @@ namespace {
 // The hardware prefetcher stops at page boundaries, so prefetch the start of the next page while copying the current
 // one.
 constexpr size_t kPrefetchBytes = 512;
+// Scattered pages each miss the TLB. Touching several at once overlaps their page walks.
+constexpr uint64_t kOsPageBytes = 4096;
+constexpr uint64_t kLookaheadPages = 16;
+
+// Touches both sides of the next pages from `extents[first]` on, and returns the first extent that is still untouched.
+size_t touch_pages(const uint8_t* dst, const uint8_t* src, const Extent* extents, size_t first, size_t count) {
+    for (uint64_t num_pages = 0; first < count && num_pages < kLookaheadPages; ++first) {
+        const Extent& e = extents[first];
+        for (uint64_t at = 0; at < std::min(e.length, kLookaheadPages * kOsPageBytes); at += kOsPageBytes, ++num_pages) {
+            __builtin_prefetch(src + e.src + at);
+            __builtin_prefetch(dst + e.dst + at);
+        }
+    }
+    return first;
+}
 
 #if defined(__x86_64__)
 
@@ -86,8 +101,10 @@ void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_
         return;
     }
     bool streamed = false;
+    size_t untouched = 1;
     for (size_t i = 0; i < count; ++i) {
         const Extent& e = extents[i];
+        if (untouched <= i + 1) untouched = touch_pages(dst, src, extents, untouched, count);
         if (e.length >= stream_bytes) {
             if (i + 1 < count && e.length <= (64u << 10) && extents[i + 1].length >= kPrefetchBytes)
                 prefetch(src + extents[i + 1].src);
@@ -120,9 +137,8 @@ void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint
     }
 }
 
-// Sampled pages are far apart, so each misses the TLB. Touching several at once overlaps their page walks.
+// Sampled pages are far apart, so they are touched ahead too.
 constexpr size_t kLookaheadExtents = 8;
-constexpr uint64_t kOsPageBytes = 4096;
 constexpr uint64_t kMaxLookaheadBytes = 128 << 10;
 
 struct Hasher::Digest {

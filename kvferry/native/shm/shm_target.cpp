@@ -1,5 +1,7 @@
 #include "shm/shm_target.hpp"
 
+#include "common/shared_copy.hpp"
+
 namespace kvferry {
 
 namespace {
@@ -192,26 +194,28 @@ void ShmTarget::write(const Command& command, const std::vector<uint8_t>& body, 
 void ShmTarget::write_single_slice(const Command& command, const Extent* extents, bool is_helper) {
     Admission admission = admit(*link, command, extents, command.count);
     Status status = admission.status == Status::ok ? copy_slice(command, extents, admission) : admission.status;
+    bool wake = false;
+    bool arrived = false;
     if (status != Status::ok) {
-        send_reply(command, status, true);
+        put_reply(command, status, true, wake);
     } else {
-        bool wake = false;
         // Reply before the liveness system call to keep that call off the latency path. An initiator that is still
         // connected, or has consumed the reply, was alive during the copy. Otherwise the data may be corrupt, but no
         // one saw the OK, so the event is dropped.
-        bool arrived = link->context->events.push_if(link->make_arrival_event(command, command.nbytes), [&] {
+        arrived = link->context->events.push_if(link->make_arrival_event(command, command.nbytes), [&] {
             uint64_t written = put_reply(command, Status::ok, true, wake);
             return is_open(sock_.get()) || replies_.is_read(written);
         });
-        if (wake) signal_shared_event(cq_event_.get());
-        if (arrived && is_helper) link->context->events.notify();
-        else if (arrived) notifier_.arrived(command.nbytes);
     }
+    // End the write before waking a thread that may take this CPU. Closing the window then needs no quiet event.
     if (admission.window) link->context->windows.end_write(admission.window);
+    if (wake) signal_shared_event(cq_event_.get());
+    if (arrived && is_helper) link->context->events.notify();
+    else if (arrived) notifier_.arrived(command.nbytes);
 }
 
 Status ShmTarget::copy_slice(const Command& command, const Extent* extents, Admission& admission) {
-    Status status = memories_[command.source]->copy(admission.region->base, extents, command.count);
+    Status status = copy(command, extents, admission.region->base);
     if (status != Status::ok) return status;
     // An initiator publishes a cancellation before it reuses the source pages, so checking after the copy catches
     // corrupt data.
@@ -219,6 +223,19 @@ Status ShmTarget::copy_slice(const Command& command, const Extent* extents, Admi
     RingHeader& head = ring_.head();
     if (head.cancelled[command.op % kOpSlots].load(std::memory_order_seq_cst) == command.op) return Status::cancelled;
     return head.abandoned.load(std::memory_order_seq_cst) ? Status::peer_lost : Status::ok;
+}
+
+// Shares a large slice with a helper, unless that could take the next slice instead. An initiator polls for the reply to
+// up to kSliceBytes, on the CPU that the helper may need.
+Status ShmTarget::copy(const Command& command, const Extent* extents, uint8_t* dst) {
+    const PeerMemory& source = *memories_[command.source];
+    if (command.nbytes <= kSliceBytes || !commands_.is_empty()) return source.copy(dst, extents, command.count);
+    auto shared = std::make_shared<SharedCopy>(source, dst, extents, command.count, command.nbytes);
+    link->context->tasks.offer([shared] {
+        shared->work();
+        return false;
+    });
+    return shared->finish();
 }
 
 void ShmTarget::send_reply(const Command& command, Status status, bool last) {

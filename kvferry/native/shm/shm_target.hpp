@@ -36,6 +36,7 @@ private:
     void write(const Command& command, const std::vector<uint8_t>& body, bool is_helper);
     void write_single_slice(const Command& command, const Extent* extents, bool is_helper);
     Status copy_slice(const Command& command, const Extent* extents, Admission& admission);
+    Status copy(const Command& command, const Extent* extents, uint8_t* dst);
     void send_reply(const Command& command, Status status, bool last);
     uint64_t put_reply(const Command& command, Status status, bool last, bool& wake);
     Next wait_for_work(Waiter& waiter);

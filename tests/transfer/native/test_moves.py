@@ -141,6 +141,20 @@ def test_idle_link_accepts_more_than_a_million_extents_in_one_batch(make_pair: M
     assert pair.results[pair.last_batch][1] == 8 * count
 
 
+def test_write_that_two_threads_share_is_intact_wherever_its_extents_are_cut(make_pair: MakePair, run_seed: int) -> None:
+    pair = make_pair(2 << 20, copy_threads=2)
+    pair.target.open(1)
+    rng = np.random.default_rng(run_seed)
+    for count in (1, 2, 40, 1000):
+        fill(pair.initiator.memory, count)
+        nbytes = rng.integers((1 << 20) + 1, (2 << 20) - count)
+        ends = np.append(np.sort(rng.choice(nbytes - 1, count - 1, replace=False)) + 1, nbytes)
+        lengths = np.diff(ends, prepend=0)
+        remote = ends - lengths + np.arange(count)
+        local = rng.integers(0, (2 << 20) - lengths)
+        check(pair, Verb.WRITE, *(each.astype(np.uint64) for each in (local, remote, lengths)))
+
+
 def test_two_links_of_one_endpoint_are_independent(make_pair: MakePair) -> None:
     pair = make_pair()
     first = pair.link
