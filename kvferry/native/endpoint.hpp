@@ -35,6 +35,7 @@ public:
     OpenResult open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths,
                            size_t count, uint64_t stride = 0, uint64_t num_copies = 1);
     int close_window(uint64_t window) { return context_->windows.close(window); }
+    bool is_window_held(uint64_t window) { return context_->windows.has_holders(window); }
 
     uint64_t serve_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
     // Adds a stream to an inbound link, or to a new one if `link` is 0. Returns the link ID, or 0 if the link has

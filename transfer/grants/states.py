@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum, auto
+
+from msgspec import Struct
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import Grant
@@ -93,8 +94,7 @@ TRANSITIONS: dict[tuple[GrantState, GrantEvent], GrantState] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class OpenWindow:
+class OpenWindow(Struct, frozen=True):
     """Command to start accepting peers' writes, but only to the byte ranges that ``grant`` covers.
 
     It is issued at most once per grant, before any other command.
@@ -103,8 +103,7 @@ class OpenWindow:
     grant: Grant
 
 
-@dataclass(frozen=True, slots=True)
-class CloseWindow:
+class CloseWindow(Struct, frozen=True):
     """Command to stop accepting writes under ``grant``, a sender's permission to write to a set of KV blocks.
 
     It is issued once for each :class:`OpenWindow`, the command that enabled those writes. The code that executes it must call
@@ -114,8 +113,7 @@ class CloseWindow:
     grant: Grant
 
 
-@dataclass(frozen=True, slots=True)
-class CheckPages:
+class CheckPages(Struct, frozen=True):
     """A command to checksum the KV received from one sending rank, and to pass the result to ``GrantTable.checked``.
 
     It is issued at most once per sender and transfer. The transfer may end and its blocks may be freed during the computation.
@@ -130,8 +128,7 @@ class CheckPages:
     source: Layout | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Completed:
+class Completed(Struct, frozen=True):
     """Notification that an incoming KV transfer is complete, so the decode side may use its blocks.
 
     All pages have arrived, are verified and can no longer change.
@@ -140,8 +137,7 @@ class Completed:
     grant: Grant
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(Struct, frozen=True):
     """Reports that an incoming KV transfer has failed, or that the decode side did not claim the received blocks in time.
 
     ``grant`` is the sender's permission to write those blocks, and identifies the transfer. This is reported at most once per
@@ -152,8 +148,7 @@ class Failed:
     error: KvferryError
 
 
-@dataclass(frozen=True, slots=True)
-class FreeBlocks:
+class FreeBlocks(Struct, frozen=True):
     """Command to free the destination blocks of a failed incoming transfer, now that no write can reach them.
 
     ``owner`` is the ID under which the blocks were allocated. The command is issued at most once per transfer, and never after

@@ -375,9 +375,10 @@ class GrantTable:
         # The destination blocks that hold the receiver's cached prefix are never written, so their IDs may repeat or appear in
         # other grants. All other block IDs must be unique.
         first = grant.cached_tokens // layout.block_tokens
-        cached = shorten_prefix(table, first)
-        if any(part and (min(part) < 0 or max(part) >= layout.blocks) for part in (cached, uncached)):
-            return f"a block ID is outside the pool of {layout.blocks} blocks"
+        cached = shorten_prefix(table, first) if first else ()
+        for part in (cached, uncached):
+            if part and (min(part) < 0 or max(part) >= layout.blocks):
+                return f"a block ID is outside the pool of {layout.blocks} blocks"
         if not len(table) == layout.blocks_for(grant.tokens) == first + len(uncached) or not uncached.isdisjoint(cached):
             return f"wrong block count for {grant.tokens} tokens: {len(table)} ({len(set(table))} distinct)"
         if not writable.isdisjoint(self._writable):

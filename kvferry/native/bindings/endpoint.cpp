@@ -95,7 +95,8 @@ void bind_endpoint(nb::module_& m) {
             [](PyEndpoint& self, uint64_t window) {
                 int closed;
                 {
-                    ReleasedGil released;
+                    std::optional<ReleasedGil> released;
+                    if (self.endpoint.is_window_held(window)) released.emplace();
                     closed = self.endpoint.close_window(window);
                 }
                 if (closed < 0) throw nb::key_error("the window is not open");

@@ -182,6 +182,12 @@ Status Windows::hold(uint64_t id, uint32_t epoch, uint32_t region, const std::sh
     return Status::ok;
 }
 
+bool Windows::has_holders(uint64_t id) {
+    std::lock_guard lock(mutex_);
+    auto found = windows_.find(id);
+    return found != windows_.end() && !found->second->holders.empty();
+}
+
 bool Windows::is_unused(uint64_t id) {
     std::lock_guard lock(mutex_);
     auto found = windows_.find(id);

@@ -83,6 +83,8 @@ public:
     Status hold(uint64_t id, uint32_t epoch, uint32_t region, const std::shared_ptr<AccessHolder>& holder,
                 std::shared_ptr<Window>& window);
 
+    // Returns whether closing the window would have to revoke a peer's direct access, which takes calls to a device.
+    bool has_holders(uint64_t id);
     // Returns whether the window is open and no write to it has been admitted and is unfinished.
     bool is_unused(uint64_t id);
     // Returns whether the window is open or still quiescing, and if so sets `epoch`.
