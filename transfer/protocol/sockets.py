@@ -6,6 +6,7 @@ OSError: TimeoutError on a timeout, and ConnectionError if the peer closed the c
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import struct
@@ -44,10 +45,12 @@ _KEEPALIVE_INTERVAL_SECONDS = 2
 _KEEPALIVE_PROBES = 3
 _UNACKED_MILLISECONDS = 10_000
 
-# The send buffer size of TCP connections within one host. It is small so that the receiver reads the data while that is still in
-# the CPU cache, which raises throughput. Remote connections keep the kernel's autotuning, because they need a buffer that grows
-# with the round-trip time.
-_LOCAL_SEND_BYTES = 256 << 10
+# The send buffer of a TCP connection within one host holds one slice, the unit in which the core writes. With less, a thread
+# sleeps in the middle of each slice. With more, the data leaves the CPU cache before it is read. Remote connections keep the
+# kernel's autotuning, because they need a buffer that grows with the round-trip time.
+_LOCAL_SEND_BYTES = 1 << 20
+# No network is shared within a host, so BBR's pacing would only add timers and pauses. Every Linux kernel has Reno.
+_LOCAL_CONGESTION_CONTROL = b"reno"
 
 
 def set_options(sock: socket.socket) -> None:
@@ -58,6 +61,8 @@ def set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if is_same_host(sock):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _LOCAL_SEND_BYTES)
+        with contextlib.suppress(OSError):  # A sandbox may not offer the choice.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _LOCAL_CONGESTION_CONTROL)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_SECONDS)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_SECONDS)

@@ -183,3 +183,10 @@ def test_host_and_port_are_parsed(text: str, parsed: tuple[str, int]) -> None:
 def test_invalid_host_and_port_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="HOST:PORT"):
         parse_host_port(text)
+
+
+def test_connection_within_a_host_is_not_paced() -> None:
+    one, other = tcp_pair()
+    with one, other:
+        set_options(one)
+        assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"reno"
