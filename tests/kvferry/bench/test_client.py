@@ -20,7 +20,9 @@ def test_store_benchmark_reports_put_and_get_throughput_for_each_compared_backen
     assert [(row["op"], *row["gbps"]) for row in rows[:2]] == [
         (op, "kvferry", "redis", "kvferry-mooncake") for op in ("put", "get")
     ]
-    assert [row["op"] for row in rows[2:] if row["microseconds"]["kvferry-mooncake"] > 0] == ["exists", "absent", "remove"]
+    timed = [row["op"] for row in rows[2:] if row["microseconds"]["kvferry-mooncake"] > 0]
+    singles = ["one exists", "one absent", "one size", "one get", "remove", "one put", "put again"]
+    assert timed == ["exists", "absent", *singles, "remove all"]
 
 
 def test_store_benchmark_detects_lost_blocks(monkeypatch, capsys):

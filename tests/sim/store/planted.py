@@ -194,6 +194,11 @@ def peers_ignore_changes(parse_rows, _):
     return parse_rows(b"")
 
 
+@_replaces("kvstore.daemon.order.state.Order.list_used_logs", "stale value")
+def batch_ignores_the_change_logs(*_):
+    return []
+
+
 @_replaces("kvstore.daemon.order.gate.Gate.may_lend", "stale value")
 def holder_lends_after_missing_changes(*_):
     return True

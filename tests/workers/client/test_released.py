@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
 from kvferry.workers.mooncake.client import MooncakeClient
+from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from tests.support import released
 from tests.support.daemons import ROOT
 
@@ -52,6 +53,23 @@ def test_clients_of_an_earlier_and_the_current_release_share_a_pool(tmp_path, si
         for client in clients:
             client.communicate("\n")
             assert client.returncode == 0
+
+
+@pytest.mark.parametrize("commit", released.mark_for_ci(released.COMMITS[-2:]))
+def test_mooncake_api_works_with_a_sidecar_of_an_earlier_release(tmp_path, commit, monkeypatch):
+    flags = f"--socket-dir={tmp_path}/s", "--pool-bytes=4KiB", "--store-bytes=4MiB"
+    command = [*released.check_out(tmp_path / "old", commit), sys.executable, "-m", "kvferry.cli", "daemon", *flags]
+    monkeypatch.setenv("KVFERRY_SOCKET_DIR", f"{tmp_path}/s")
+    monkeypatch.setenv("KVFERRY_MOONCAKE_NAMESPACE", "model")
+    with ExitStack() as stack:
+        stack.callback(stack.enter_context(subprocess.Popen(command, cwd=ROOT)).kill)
+        store = stack.enter_context(closing(MooncakeDistributedStore()))
+        assert store.setup() == 0
+        large = bytes(range(256)) * 600
+        assert [store.put("a", b"first"), store.put("b", large), store.put("a", b"second")] == [0, 0, 0]
+        assert store.batch_is_exist(["a", "absent", "b", "a"]) == [1, 0, 1, 1]
+        assert store.get_batch(["b", "absent", "a"]) == [large, b"", b"first"]
+        assert (store.remove("a", force=True), store.is_exist("a"), store.get_size("b")) == (0, 0, len(large))
 
 
 @pytest.mark.extended

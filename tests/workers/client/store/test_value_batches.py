@@ -10,6 +10,9 @@ import pytest
 from kvferry import errors
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.pool.retention import RetainedPrefixes
+from kvferry.kvstore.value_batches import LeaseValues
+from kvferry.proto.codec import api
+from kvferry.stored import MissReason
 from kvferry.workers.session.attachment import SidecarChannel
 from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
 from tests.workers.conftest import run, wait_until
@@ -155,3 +158,31 @@ def test_sidecar_refuses_malformed_batches(connect):
         with pytest.raises(errors.ProtocolError, match=why):
             run(write(heads, sizes))
     assert client.get_values(["first", "key"]) == [None, b"value"]
+
+
+def test_misses_are_counted_with_the_reason_that_held_at_the_time(connect, start_sidecar):
+    sidecar = start_sidecar(store_bytes=16 * BLOCK, eviction="lru")
+    client = connect(None, sidecar, namespace="acme", **SMALL)
+    for key in ("evicted", "stored"):
+        client.put_value(key, make(9 * BLOCK))
+    client.put_value("evicts the first head", make(5 * BLOCK))
+    assert client.lookup_values(["evicted", "stored", "never"]) == [None, 9 * BLOCK, None]
+    client.put_values(["evicted", "never"], [b"again", b"now"])
+    [use] = [each for each in sidecar.status("store0").namespaces if each.namespace == "acme"]
+    assert {each.reason: each.blocks for each in use.missed} == {MissReason.EVICTED: 1, MissReason.NEVER_STORED: 1}
+
+
+def test_call_that_needs_no_task_does_not_overtake_an_earlier_one(connect):
+    client = connect(None, **SMALL)
+    client.put_value("key", b"value")
+    attachment = client._store.attachment
+    heads = tuple(client._hash_heads(["key"]))
+
+    async def release_and_lease():
+        with attachment.framed.batch():
+            with client._store.hold(attachment, heads) as hold:
+                await hold.lease_values(only_sizes=False)
+            request = LeaseValues(hold._owner, heads, "", 0.0, only_sizes=False)
+            return await attachment.ask(api.LEASE_VALUES, request)  # The owner may hold blocks again only after its release.
+
+    assert run(release_and_lease()).sizes == (5,)
