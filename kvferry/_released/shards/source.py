@@ -38,7 +38,6 @@ __all__ = ["ShardSource"]
 
 log = logging.getLogger(__name__)
 
-_ARENA_REGION = 0
 _MAX_READS_AT_ONCE = 16
 _MAX_READ_AHEAD_BYTES = 128 << 20
 
@@ -96,7 +95,7 @@ class ShardSource:
             if len(keys) <= stored or not self._state.serves(store):
                 return stored
             owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
-            arena = self._state.generation.regions.memory(_ARENA_REGION)
+            arena = self._state.generation.arena
             objects = self._objects if min_blocks else None
             started = self._clock.now()
             reader = _Reader(ranks, chains, len(keys), objects, started, has_disks=has_disks)

@@ -40,6 +40,7 @@ from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.layout import Layout
 from kvferry.node import Holding
 from kvferry.transfer.engine import Engine
@@ -47,7 +48,7 @@ from kvferry.transfer.grants import GrantState, GrantTable
 from kvferry.transfer.integrity.checksummer import Checks
 from kvferry.transfer.integrity.checksums import CHECKSUM_EVERY
 from kvferry.transfer.receiver import Receiver
-from kvferry.transfer.regions import Regions
+from kvferry.transfer.regions import Bytes, Regions
 from kvferry.types import (
     BlockId,
     Epoch,
@@ -117,6 +118,7 @@ class Store:
         self.quotas = quotas
         self.fingerprint = fingerprint
         self.weights = fingerprint.digest()
+        self.has_only_values = fingerprint.model.startswith(VALUES_MODEL)
         self._clock = clock
         self._settled = settled
         self._checksum_every = CHECKSUM_EVERY[verify]
@@ -723,6 +725,11 @@ class PoolGeneration:
     store: Store
     engine: Engine
     receiver: Receiver
+
+    @property
+    def arena(self) -> Bytes:
+        """The pool's shared memory, which is its only registered region."""
+        return self.regions.memory(0)
 
     def serves(self, layout: Layout, fingerprint: Fingerprint) -> bool:
         """Return whether a worker with this layout, pool size and fingerprint can reuse the existing blocks."""

@@ -27,7 +27,7 @@ from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import count_max_events
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS
-from kvferry.kvstore.value_heads import VALUES_MODEL, get_marker
+from kvferry.kvstore.value_heads import get_marker
 
 _BATCH_SECONDS = 0.1
 _RETRY_SECONDS = 0.5
@@ -127,7 +127,7 @@ class Sweeper:
 
     async def _apply_floor(self, store: Store, floor: Floor) -> None:
         scope = floor.scope
-        if scope.weights not in ("", store.weights) or (scope.marker and not store.fingerprint.model.startswith(VALUES_MODEL)):
+        if scope.weights not in ("", store.weights) or (scope.marker and not store.has_only_values):
             return
         if scope.tenant is None:
             await self._scan(store, floor, None)

@@ -18,7 +18,6 @@ from kvferry.kvstore.value_heads import HEADER_BYTES, read_keys
 from kvferry.layout import CROSS_LAYER
 from kvferry.types import BlockId, OwnerId, Role
 
-_ARENA_REGION = 0
 # A batch of several values takes at most this share of the available blocks and of its tenant's quota. That leaves room for other
 # callers, and gives the disk time to copy one batch before the next ones evict it.
 _MAX_SHARE = 1 / 4
@@ -53,7 +52,7 @@ class ValuePool:
     def read_chain(self, head: BlockKey, block: BlockId, max_blocks: int) -> tuple[BlockKey, ...]:
         """Return the keys of the value that starts in ``block``, or none if it has more than ``max_blocks``."""
         generation = self.state.generation
-        memory = generation.regions.memory(_ARENA_REGION).data
+        memory = generation.arena.data
         return read_keys(memory, head, block, generation.store.block_bytes, max_blocks)[1]
 
     def release_soon(self, store: Store, owner: OwnerId) -> None:

@@ -38,8 +38,6 @@ from kvferry.types import BlockId, OwnerId, Role, request_of
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-_ARENA_REGION = 0
-
 
 @dataclass(eq=False, kw_only=True)
 class Writes:
@@ -146,7 +144,7 @@ class Writes:
         first = request.blocks[:1]
         if self.state.worker.role is not Role.STORE or not first or not request.keys or store.find(request.keys[:1]) == first:
             return False
-        if not is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
+        if not is_head(generation.arena, store.layout, first[0]):
             return False
         store.ask(lambda pool, _: pool.policy.expect_values())
         if store.count_prefix(request.keys[:1]) or (self.disk and self.disk.may_have(request.keys[0])):

@@ -23,10 +23,8 @@ from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.leftovers import Leftovers
-from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.types import BlockId
 
-_ARENA_REGION = 0
 _PAUSE_SECONDS = 0.001  # The pause after zeroing each BATCH_BYTES, which leaves the event loop about half of its time.
 # After a client's remove_all, zeroing starts later and runs slower than after an operator's erase. No caller waits for it, and
 # the following puts overwrite many of the blocks anyway.
@@ -65,7 +63,7 @@ class FreeMemory:
         self._is_awaited = not all(floor.scope.marker for floor in cutoffs)
         while (store := state.store_or_none) is not None and not state.is_engine_managed:
             if not self._is_awaited:
-                if not store.fingerprint.model.startswith(VALUES_MODEL):
+                if not store.has_only_values:
                     return
                 await asyncio.sleep(_UNHURRIED_START_SECONDS)
             await wait_for_tier(self._order, "memory", cutoffs, self._note_wait)
@@ -107,7 +105,7 @@ class FreeMemory:
         has_tail = leftovers.has_tail and num_usable == store.layout.blocks
         start = store.layout.pool_bytes
         while self._may_continue(store):
-            piece = self._state.last_generation.regions.memory(_ARENA_REGION)[start : start + BATCH_BYTES]
+            piece = self._state.last_generation.arena[start : start + BATCH_BYTES]
             if not has_tail or not len(piece):
                 leftovers.clear()
                 return
@@ -152,7 +150,7 @@ class FreeMemory:
             free, held = store.ask(partial(_split_uncached, blocks))
             unsealed += held
             if free:
-                zeros.empty(self._state.last_generation.regions.memory(_ARENA_REGION), free)
+                zeros.empty(self._state.last_generation.arena, free)
                 store.ask(partial(mark_zeroed, free))
             await self._pause(len(free) * block_bytes)
         return unsealed

@@ -174,7 +174,7 @@ class OrderService:
 
     async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
-        pools = [(state, gate) for state, gate in self._pools if _holds_values(state)]
+        pools = [(state, gate) for state, gate in self._pools if (store := state.store_or_none) and store.has_only_values]
         found = await asyncio.gather(*(_list_values(state, gate.disk, request.marker) for state, gate in pools))
         listing_error = await self._issue(Scope(marker=request.marker), request.kept)
         problems = []
@@ -234,11 +234,6 @@ def _is_disk_behind(state: PoolState, gate: Gate) -> bool:
     if store is None or store.layout.order != CROSS_LAYER or gate.disk is None or not gate.disk.is_whole:
         return False
     return gate.update_disk_gaps(store).applied < gate.order.last_recorded
-
-
-def _holds_values(state: PoolState) -> bool:
-    store = state.store_or_none
-    return store is not None and store.fingerprint.model.startswith(VALUES_MODEL)
 
 
 async def _list_values(state: PoolState, disk: GatedDisk | None, marker: bytes) -> bytearray:

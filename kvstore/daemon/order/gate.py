@@ -39,10 +39,8 @@ from kvferry.kvstore.value_heads import (
 )
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import NodeInfo
-from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
 
-_ARENA_REGION = 0
 # A write can race with a bulk deletion (an erase). If it finishes within this time after the deletion was issued, it may have
 # started earlier, so its blocks can be treated as deleted too.
 _ERASE_SECONDS = 1.0
@@ -150,7 +148,7 @@ class Gate:
                 changes.append((version.alias, stamp))
             if has_disk:
                 must_save |= self._must_save(head, version, stamp)
-        write_stamps(self._get_arena(), store.layout, stamps)
+        write_stamps(self._state.last_generation.arena, store.layout, stamps)
         order.record(order.puts, changes, self.origin)
         return must_save
 
@@ -224,7 +222,7 @@ class Gate:
         store = self._state.last_generation.store
         if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
             return None
-        return read_version(self._get_arena(), store.layout, block)
+        return read_version(self._state.last_generation.arena, store.layout, block)
 
     def find_unnamed_tenant(self, key: BlockKey) -> int:
         """Return the ID of a block's tenant if only the disk knows it, or else NO_TENANT.
@@ -274,7 +272,7 @@ class Gate:
         store = self._state.last_generation.store
         min_stamp = self._find_safe_stamp(store, heads, namespace)
         logs = [log.get_index() for log in self.order.list_used_logs()]
-        memory = self._get_arena().data
+        memory = self._state.last_generation.arena.data
         while True:
             found = store.find_values(ValueQuery(heads, memory, store.block_bytes, max_blocks, min_stamp, logs, skipped))
             stale = [head for head in found.suspects if self._is_stale(store, head, self.read_version(head), namespace)]
@@ -362,7 +360,9 @@ class Gate:
         if not self.clear(keys, namespace):
             return keys[:1]
         block = store.find((head,))[0]
-        header = read_header(self._get_arena(), store.layout, block) if may_be_value and block is not None else None
+        header = (
+            read_header(self._state.last_generation.arena, store.layout, block) if may_be_value and block is not None else None
+        )
         if header is None or header.list_keys(head, store.layout.block_bytes)[: len(keys)] == tuple(keys):
             return keys
         return keys[:1]
@@ -394,12 +394,12 @@ class Gate:
                 # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown.
                 # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
                 # than it is.
-                write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
+                write_stamp(self._state.last_generation.arena, store.layout, block, UNKNOWN_STAMP)
 
     def _read_versions(self, store: Store, heads: Sequence[BlockKey]) -> Iterable[tuple[BlockKey, BlockId, Version | None]]:
         """Return each of ``heads`` that is in memory, with its block and its version."""
         blocks = {head: block for head, block in zip(heads, store.find(heads), strict=True) if block is not None}
-        versions = read_versions(self._get_arena(), store.layout, list(blocks.values()))
+        versions = read_versions(self._state.last_generation.arena, store.layout, list(blocks.values()))
         return zip(blocks, blocks.values(), versions, strict=True)
 
     def _check_each(
@@ -514,9 +514,6 @@ class Gate:
         # newer.
         min_newer_stamp = stamp + 1 if stamp > UNKNOWN_STAMP else 0
         return disk.may_have(head, min_newer_stamp)
-
-    def _get_arena(self) -> Bytes:
-        return self._state.last_generation.regions.memory(_ARENA_REGION)
 
 
 def _evict(store: Store, key: BlockKey, why: Removal) -> None:

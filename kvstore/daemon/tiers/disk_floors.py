@@ -18,7 +18,6 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.rows import TENANT, Mask, Rows, Slots, list_keys, split_words
-from kvferry.kvstore.value_heads import VALUES_MODEL
 
 
 class DiskFloors:
@@ -65,7 +64,7 @@ class DiskFloors:
     def is_dead_in_memory(self, key: BlockKey) -> bool:
         if self._gate.is_dead(key):
             return True
-        return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._gate.is_dead(self._find_head(key))
+        return self._store.has_only_values and self._gate.is_dead(self._find_head(key))
 
     def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
         """Return the timestamp to store on disk with the first block of a ``put_value`` entry, or 0 for any other block.

@@ -19,7 +19,6 @@ from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots, has_parent
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once
-from kvferry.kvstore.value_heads import VALUES_MODEL
 
 T = TypeVar("T")
 
@@ -48,7 +47,6 @@ class OpenSweep:
         self._is_whole = len(self._drives) == len(drives)
         self._threads = threads
         self._cutoffs = cutoffs
-        self._has_values = blocks.store.fingerprint.model.startswith(VALUES_MODEL)
 
     async def run(self) -> Tally:
         """Remove erased blocks from the disk files of the current model and layout, and then from those of all others.
@@ -57,7 +55,7 @@ class OpenSweep:
         files, whose blocks were already counted one by one as they were removed from the disk index.
         """
         active = Tally()
-        if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):
+        if self._blocks.store.has_only_values or not all(floor.scope.marker for floor in self._cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
             await self._zero_torn_slots()
@@ -101,7 +99,7 @@ class OpenSweep:
         slots = table.list_used(0, len(table))
         turns = table.rows[slots, TURN]
         is_dead = select_erased(table.rows, slots, self._cutoffs, weights)
-        if self._has_values:
+        if self._blocks.store.has_only_values:
             is_dead |= select_removed_values(table.rows, slots, self._cutoffs, is_whole=self._is_whole)
         tally.count_left(weights, table.rows[slots[~is_dead], TENANT])
         return slots[is_dead], turns[is_dead]

@@ -24,7 +24,7 @@ from kvferry.kvstore.objects.runs import (
 )
 from kvferry.kvstore.objects.search import BucketSearch
 from kvferry.kvstore.objects.window import UploadWindow
-from kvferry.kvstore.value_heads import VALUES_MODEL, is_head
+from kvferry.kvstore.value_heads import is_head
 from kvferry.transfer.regions import Bytes
 
 R = TypeVar("R")
@@ -64,7 +64,6 @@ class ObjectPool:
         self.folder = folder_of(store.stored_layout, store.fingerprint)
         self.search = BucketSearch(bucket, self.folder, store.fingerprint, layout.block_bytes)
         self.backlog = PendingRuns(store, partial(is_head, arena, layout))
-        self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(clock.now())
         store.ask(lambda pool, _: pool.spare_for_copies())
         # Holds the precomputed offsets for copying blocks from a downloaded object into the pool. All downloads reuse these

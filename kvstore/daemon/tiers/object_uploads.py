@@ -58,7 +58,7 @@ class Uploader:
         Newly cached blocks come first. They are followed by recently used prefixes, whose objects are uploaded again if they have
         gone from the bucket or are about to expire.
         """
-        if pool.has_only_values:
+        if pool.store.has_only_values:
             return []
         await pool.backlog.catch_up()
         while True:

@@ -135,7 +135,7 @@ class ObjectTier:
         Objects that are missing or about to expire are then uploaded again.
         """
         pool = self._current()
-        if pool is not None and not pool.has_only_values and len(keys) >= (1 if pool.search.has_batches else RUN_BLOCKS):
+        if pool is not None and not pool.store.has_only_values and len(keys) >= (1 if pool.search.has_batches else RUN_BLOCKS):
             pool.rechecks.add(pool.backlog.select_ends(keys))
 
     def note_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
