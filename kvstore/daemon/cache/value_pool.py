@@ -57,4 +57,9 @@ class ValuePool:
 
     def release_soon(self, store: Store, owner: OwnerId) -> None:
         """Release blocks only after the response, so that the work overlaps with the client preparing its next call."""
-        asyncio.get_running_loop().call_soon(lambda: store is self.state.store_or_none and self.release(owner))
+
+        def release_if_current() -> None:
+            if store is self.state.store_or_none:
+                self.release(owner)
+
+        asyncio.get_running_loop().call_soon(release_if_current)
