@@ -85,7 +85,7 @@ class Copier:
             try:
                 if self._can_queue(copy, after):
                     end = self._queued_upload = self.device.start_copy(copy, to_host=False)
-                    if _has_succeeded(end):
+                    if end.query():
                         self._queued_upload = None
                         return None
             except Exception as error:  # noqa: BLE001 - the background thread meets the same error, and reports it
@@ -166,7 +166,7 @@ class Copier:
         if not 0 < len(copy.blocks) * geometry.block_bytes <= _MAX_QUEUED_BYTES or not self._is_pinned(geometry):
             return False
         self.device.bind_thread()
-        return _has_succeeded(after) and (self._queued_upload is None or self._queued_upload.query())
+        return after.query() and (self._queued_upload is None or self._queued_upload.query())
 
     def _wait_for_queued_upload(self) -> None:
         """Wait until no upload is running. The caller holds the uploads' lock."""
@@ -236,14 +236,6 @@ class Copier:
         else:
             self._waiter.submit(run_later)
         return future
-
-
-def _has_succeeded(event: DeviceEvent) -> bool:
-    """Return, without blocking, whether ``event`` has completed. Raises RuntimeError if the work before it has failed."""
-    if not event.query():
-        return False
-    event.synchronize()
-    return True
 
 
 def _find_pinned_blocks(copy: PageCopy, ranges: list[PinnedRange]) -> npt.NDArray[np.bool_]:
