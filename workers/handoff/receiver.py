@@ -37,6 +37,9 @@ _MAX_PEERS = 4096
 # Small parts cost CPU time and help only if loads compete. If none have for a while, this many make one request.
 _MAX_IDLE_PARTS = 12
 _CONTENTION_SECONDS = 60.0
+# A load of at most this fraction of a part should leave the link within these seconds.
+_BRIEF_PARTS = 0.25
+_BRIEF_SECONDS = 0.01
 # A request is too recent to have kept the link busy if its age is below this fraction of the time that a response takes.
 _RECENT = 0.1
 
@@ -81,6 +84,7 @@ class Incoming(Struct, eq=False):
         demand: If it is None, the load does not wait for its turn.
         idle_since: Since when it has had nothing in flight, although its prefill has ended.
         unannounced: Its requests, for telling the prefill ranks if it has to wait before it sends any.
+        is_brief: Whether it needs no turn, because it was alone and too short to make others wait.
     """
 
     name: RequestId
@@ -107,6 +111,7 @@ class Incoming(Struct, eq=False):
     turn: Turn[Incoming] | None = None
     idle_since: float = math.inf
     unannounced: Sources = ()
+    is_brief: bool = False
 
 
 class _Segment(Struct, eq=False):
@@ -247,7 +252,8 @@ class Receiver:
         """
         request = demand.request
         is_alone = len(self._loads) == 1
-        if is_alone and is_tiny(demand.num_blocks * self._block_bytes):
+        if is_alone and self._is_brief(demand):
+            load.is_brief = True
             if not self._memory.max_blocks:
                 load.watched = ()
             return
@@ -262,6 +268,13 @@ class Receiver:
         num_tokens = demand.num_tokens or demand.num_blocks * self._block_tokens
         load.turn = self._turns.create(load, request.name, demand.peer, demand.namespace, num_tokens, request.seconds / 2)
         load.turn.is_long = demand.num_blocks > self._count_part_blocks(demand.peer)
+
+    def _is_brief(self, demand: Demand) -> bool:
+        """Return whether a load is too short to make others wait. If it is also alone, it needs no turn."""
+        num_bytes = demand.num_blocks * self._block_bytes
+        if is_tiny(num_bytes):
+            return True
+        return num_bytes <= _BRIEF_PARTS * self._turns.choose_part_bytes(demand.peer) and not self._is_contended()
 
     def _advance(self, load: Incoming) -> None:
         """Request more of a load or end it, and then go on with the loads that may have waited for it."""
@@ -399,7 +412,8 @@ class Receiver:
             if segment.may_await_prefill:  # The senders' times leave out that wait, but can include earlier segments.
                 reported = max([max(report.transfer_seconds, report.tail_seconds) for report in answer.reports])
                 seconds = min(reported, seconds)
-            self._turns.measure(peer, segment.credit.num_slots * self._block_bytes, seconds, now)
+            if seconds >= _BRIEF_SECONDS or not segment.load.is_brief:  # Otherwise it shows only the latency.
+                self._turns.measure(peer, segment.credit.num_slots * self._block_bytes, seconds, now)
 
     def _has_run_dry(self, segment: _Segment, now: float) -> bool:
         """Return whether the link has nothing left to carry after this segment, although its load has used all its credits."""

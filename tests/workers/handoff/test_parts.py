@@ -89,3 +89,24 @@ def test_packed_load_takes_its_place_by_its_tokens():
     rank = Rank()
     rank.load("packed", 2, num_tokens=1000)
     assert [request.load_tokens for _, request in rank.fills.pop().sources] == [1000]
+
+
+def test_lone_load_takes_no_turn_if_it_is_brief_on_the_measured_link_and_loads_have_not_competed():
+    rank = Rank()
+
+    def takes_turn(name, num_blocks, seconds):
+        rank.load(name, num_blocks)
+        fill = rank.fills.popleft()
+        rank.now += seconds
+        rank.answer(fill, mock.Mock(queue_seconds=0))
+        return fill.sources[0][1].load_tokens > 0
+
+    assert takes_turn("unmeasured", 2, 0.001)
+    assert takes_turn("long", 16, 0.001)
+    assert not takes_turn("brief", 2, 0.001)
+    rank.load("first", 2)
+    rank.load("second", 2)
+    assert [fill.sources[0][1].load_tokens > 0 for fill in rank.fills] == [False, True]
+    while rank.fills:
+        rank.answer(rank.fills.popleft())
+    assert takes_turn("after contention", 2, 0.001)
