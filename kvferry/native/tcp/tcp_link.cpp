@@ -315,8 +315,7 @@ TcpLink::Step TcpLink::await_peer(Stream& s, Waiter& waiter, bool is_full) {
         std::lock_guard lock(s.mutex);
         if (may_take_slice(s) && batches_.has_slices()) waiter.wake_at(now() + kRetrySeconds);
         // The reply to a large send takes longer than a wake-up. Spinning for it would add 10% CPU time to a 400 KiB batch.
-        // The reply to a read of any size begins at once.
-        expects_soon = s.in_payload || s.unacked_bytes <= kMaxSpinBytes || s.unacked.front().batch->request.read;
+        expects_soon = s.in_payload || s.unacked_bytes <= kMaxSpinBytes;
     }
     Step step = Step::idle;
     auto progresses = [&] {
