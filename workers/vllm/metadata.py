@@ -219,6 +219,7 @@ class StepPlan:
         failed: Requests whose GPU-to-GPU load has failed on one rank, so that the other ranks must abort theirs.
         checksums: vLLM's checksums of the prompts that have finished since the last step.
         prefixes: The blocks that the prefills which start in this step already have, from vLLM's prefix cache or from a load.
+        preempted: Requests whose loads must fail at once, because a pause waits for them.
     """
 
     prompts: tuple[Prompt, ...] = ()
@@ -235,6 +236,7 @@ class StepPlan:
     failed: tuple[RequestId, ...] = ()
     checksums: tuple[tuple[RequestId, bytes], ...] = ()
     prefixes: tuple[Prefix, ...] = ()
+    preempted: tuple[RequestId, ...] = ()
 
 
 EMPTY_PLAN = StepPlan()

@@ -89,6 +89,7 @@ class _Loading(Struct, eq=False):
     first_token: bytes = b""
     error: Exception | None = None
     is_aborted: bool = False
+    is_preempted: bool = False
     # Whether the load has failed while the peer's GPU may still write its blocks, which must therefore stay allocated.
     is_held: bool = False
     has_ended: bool = False
@@ -191,6 +192,12 @@ class Loads:
     def abort(self, request: RequestId, error: KvferryError) -> None:
         if (loading := self._loading.get(request)) is not None:
             self._engine.run(self._fail, loading, error)
+
+    def preempt(self, request: RequestId) -> None:
+        """Fail a load for which a pause waits, and report that without a grace period."""
+        if (loading := self._loading.get(request)) is not None:
+            loading.is_preempted = True
+            self.abort(request, CancelledByCallerError("the engine was paused during the load", where=WHERE))
 
     def take_finished(self, finished: Collection[str], sent: set[RequestId]) -> FinishedTransfers:
         """Return the KV transfers that have ended since the last call.
@@ -298,7 +305,7 @@ class Loads:
         loading.error = loading.error or error
         for part in loading.parts:
             self._engine.receiver.abort(part, error)
-        if loading.is_aborted:
+        if loading.is_aborted or loading.is_preempted:
             self._end_grace(loading)
 
     def _end_part(self, loading: _Loading, part: Incoming) -> None:
@@ -353,7 +360,7 @@ class Loads:
 
     def _choose_grace(self, loading: _Loading, error: Exception) -> float:
         """Return how many seconds a failed load waits for its request to be aborted."""
-        if loading.load.in_step or loading.is_aborted:
+        if loading.load.in_step or loading.is_aborted or loading.is_preempted:
             return 0.0
         if is_withdrawal(error):
             return _ABORT_GRACE_SECONDS
