@@ -144,9 +144,9 @@ def staged_ahead_from_the_cursor(original, supplier, send, offer, ticket):
     send.end = end
 
 
-@_replaces(StagedMemory, "_submit", "wrong KV")
-def copy_ignores_its_event(original, memory, copy, _, to_host):
-    return original(memory, copy, mock.Mock(events=[]), to_host)
+@_replaces(StagedMemory, "copy", "wrong KV")
+def copy_ignores_its_event(original, memory, cargo, slots, after, *, to_host):
+    return original(memory, cargo, slots, mock.Mock(events=[]) if slots else after, to_host=to_host)
 
 
 @_replaces(DeviceCache, "hold_until", "a device download accesses free blocks")
