@@ -62,7 +62,8 @@ class Client(BaseClient):
 
     def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
         """Return the length of the longest stored prefix, after prefetching it from disk, peers or the object store."""
-        return self._lookup(tokens, timeout).result()
+        _, keys = self._hash_tokens(tokens)
+        return self._lookup_here(keys, timeout) * self.spec.block_tokens
 
     def put_blocks(
         self,
@@ -94,7 +95,8 @@ class Client(BaseClient):
 
     def lookup_blocks(self, keys: Keys, *, timeout: float | None = None) -> int:
         """Return the number of keys before the first missing one, after prefetching their blocks."""
-        return self._lookup_blocks(keys, timeout).result()
+        _, space = self._get_store()
+        return self._lookup_here(space.hash_names(keys), timeout)
 
     def shares_store(self, *, timeout: float | None = None) -> bool:
         """Return whether this client shares its store pool with other ranks, so that one rank's put serves them all.

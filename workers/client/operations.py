@@ -36,6 +36,7 @@ from kvferry.workers.client.sidecar.forks import FORK_GUARD
 from kvferry.workers.client.sidecar.jobs import Job, Jobs
 from kvferry.workers.client.sidecar.session import Context
 from kvferry.workers.client.spec import KeySpace, KVSpec
+from kvferry.workers.client.store.blocking_calls import BlockingCalls
 from kvferry.workers.client.store.blocks import StoreSession
 from kvferry.workers.client.store.sharing import Sharing, plan_sharing
 from kvferry.workers.client.store.value_format import HEADER_BYTES, hash_heads, make_value_spec
@@ -229,6 +230,15 @@ class BaseClient:
     def _lookup_blocks(self, names: Keys, timeout: float | None) -> Job[int]:
         store, space = self._get_store()
         return Job(self._jobs, "lookup_blocks", partial(store.lookup, space.hash_names(names)), timeout)
+
+    def _lookup_here(self, keys: tuple[BlockKey, ...], timeout: float | None) -> int:
+        """Return the length of the stored prefix of ``keys``. Once attached, the calling thread asks the sidecar itself."""
+        store = self._store
+        channels = store.thread_channels
+        if channels is None or not channels.is_open:
+            return Job(self._jobs, "lookup", partial(store.lookup, keys), timeout).result()
+        with BlockingCalls(channels, self._namespace, self._jobs.get_timeout(timeout)) as calls:
+            return calls.lookup(keys, store.token_salt)
 
     def _put_values(self, keys: Keys, values: Sequence[object], retention: float, timeout: float | None) -> Job[None]:
         keys = _materialize(keys)

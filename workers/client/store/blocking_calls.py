@@ -10,6 +10,7 @@ from time import sleep
 from typing import Any, TypeVar
 
 from kvferry.common.backports import Self
+from kvferry.control import Lease
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.value_batches import DEFERRED, EXISTS, CommitValues, DeletedValues, LeaseValues, ReserveValues
@@ -18,7 +19,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.types import OwnerId
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
-from kvferry.workers.client.store.blocks import MAX_UNCONFIRMED_SECONDS
+from kvferry.workers.client.store.blocks import MAX_UNCONFIRMED_SECONDS, count_max_keys
 from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
 from kvferry.workers.client.store.value_calls import RETRY_SECONDS, split_batches
 from kvferry.workers.session.holds import VALUE_CALL_SECONDS
@@ -88,6 +89,15 @@ class BlockingCalls:
                 refused.update(head for head, result in zip(heads, held.sizes, strict=True) if result == EXISTS)
                 batch = [value for value, result in zip(batch, held.sizes, strict=True) if result == DEFERRED]
         return [value for value in values if value.head in refused]
+
+    def lookup(self, keys: tuple[BlockKey, ...], key_salt: str) -> int:
+        """Do :meth:`StoreSession.lookup`."""
+        self._holder = self._channels.name_owner()
+        request = Lease(self._holder, keys[: count_max_keys(self._attachment)], self._namespace, key_salt=key_salt)
+        num_blocks = len(self._ask(api.LEASE, request))
+        if not num_blocks:
+            self._holder = None
+        return num_blocks
 
     def delete(self, heads: tuple[BlockKey, ...]) -> DeletedValues:
         """Try once to delete at most one batch of values."""
