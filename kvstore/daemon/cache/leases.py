@@ -131,9 +131,10 @@ class Leases:
             self.release(request.owner)
             return self._refuse_dead(keys[0])
         self.holds.retain(request.owner, request.retention_seconds)
-        # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks.
+        # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks. After a
+        # restore, another task responds, and call_soon would come before it.
         outcome = request.owner, request.namespace, request.keys, held.restored, self.clock.now() - started
-        asyncio.get_running_loop().call_soon(self.lookups.answered, *outcome)
+        asyncio.get_running_loop().call_later(0, self.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
             # The client is reading a value (a byte string stored under a key), and another client has just overwritten it. The
             # blocks after the first belong to the old version. Return only the first block, whose header lets the reader derive

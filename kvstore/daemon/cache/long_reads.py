@@ -23,7 +23,10 @@ _ABANDON_SECONDS = 5.0
 
 @dataclass(slots=True)
 class _Read:
+    """A read in its own task. Setting ``may_respond`` wakes the call that waits for it."""
+
     task: asyncio.Task[Any]
+    may_respond: asyncio.Event
     abandon_timer: asyncio.TimerHandle | None = None
 
     def stop_timer(self) -> None:
@@ -47,14 +50,20 @@ class LongReads:
         Raises OverloadedError if that takes longer than ``seconds``, and CancelledByCallerError if the read is cancelled.
         """
         if owner not in self._reads:
-            self._reads[owner] = _Read(asyncio.create_task(work()))
+            may_respond = asyncio.Event()
+            self._reads[owner] = _Read(asyncio.create_task(_run(work, may_respond)), may_respond)
         read = self._reads[owner]
         read.stop_timer()
+        if not read.task.done():
+            read.may_respond.clear()
+        timer = asyncio.get_running_loop().call_later(seconds or _CALL_SECONDS, read.may_respond.set)
         try:
-            await asyncio.wait({read.task}, timeout=seconds or _CALL_SECONDS)
+            await read.may_respond.wait()
         except asyncio.CancelledError:
             self._abandon(owner, read)
             raise
+        finally:
+            timer.cancel()
         if not read.task.done():
             read.abandon_timer = asyncio.get_running_loop().call_later(_ABANDON_SECONDS, self._abandon, owner, read)
             raise OverloadedError("the read is still in progress", hint="Retry.")
@@ -71,11 +80,20 @@ class LongReads:
             read.stop_timer()
             read.task.cancel()
             read.task.add_done_callback(_ignore_outcome)
+            read.task.add_done_callback(lambda _: read.may_respond.set())  # It may not have started.
 
     def _abandon(self, owner: OwnerId, read: _Read) -> None:
         if self._reads.get(owner) is read:
             self.cancel(owner)
             self._release(owner)
+
+
+async def _run(work: Callable[[], Coroutine[None, None, T]], may_respond: asyncio.Event) -> T:
+    """Do ``work``, and wake its caller one iteration of the event loop sooner than a task's callback would."""
+    try:
+        return await work()
+    finally:
+        may_respond.set()
 
 
 def _ignore_outcome(task: asyncio.Task[Any]) -> None:

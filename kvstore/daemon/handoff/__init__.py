@@ -4,5 +4,5 @@ Read ``ranks`` first. It runs one instance of the protocol, called an *exchange*
 the KV for an exchange: a receiver lets a peer write to some blocks (a *grant*), and the sender writes to them (a *push*).
 
 Control messages travel on separate connections, called *channels*. ``peers`` sends requests to other sidecars, and ``callers``
-serves their requests. ``data_port`` accepts all connections.
+serves their requests. Channels also carry ``pulls`` of cached blocks. ``data_port`` accepts all connections.
 """

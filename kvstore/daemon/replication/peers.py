@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import combinations, pairwise
 
 from kvferry.keys import BlockKey, Fingerprint
@@ -44,6 +45,7 @@ _MIN_READS = 3
 # and their keys use 8 MB.
 _MAX_READS = 32
 _MAX_BLOCKS = 4096
+_MAX_LAYOUT_PAIRS = 256
 
 
 def successors(leaving: NodeInfo, listing: Iterable[NodeInfo]) -> list[NodeInfo]:
@@ -184,6 +186,7 @@ def can_use(theirs: WorkerInfo, ours: WorkerInfo) -> bool:
     )
 
 
+@lru_cache(_MAX_LAYOUT_PAIRS)
 def same_blocks(theirs: Layout, ours: Layout) -> bool:
     """Return whether cached blocks can be copied from a peer with the KV layout ``theirs`` into the layout ``ours``.
 

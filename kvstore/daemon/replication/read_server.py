@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, count
 
 from kvferry.clock import Clock
@@ -116,7 +117,9 @@ class ReadServer:
         if report is None:
             return PullAnswer(num_stored)
         if not pull.is_background and not pull.heads:
-            self.replicator.note_read(ticket, keys, is_busy=is_busy)
+            self.pushes.deferred.add(
+                asyncio.get_running_loop(), partial(self.replicator.note_read, ticket, keys, is_busy=is_busy)
+            )
         return PullAnswer(num_found, chosen, report)
 
     def _require_servable(self, ticket: Ticket, store: Store) -> None:

@@ -13,8 +13,8 @@ from kvferry.types import NodeAddress, OwnerId, Path
 
 __all__ = ["READ_OVERHEAD_SECONDS", "Cost", "CostModel", "ReadCounters"]
 
-READ_OVERHEAD_SECONDS = 0.005
-"""Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
+READ_OVERHEAD_SECONDS = 0.003
+"""Fixed cost of a remote read: about 1.5 ms for the directory lookup, and as much for a small pull."""
 
 MAX_READ_SECONDS = 500.0
 """The deadline of a read from a peer that keeps making progress."""

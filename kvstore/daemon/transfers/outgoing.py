@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import cast
 from weakref import WeakValueDictionary
 
@@ -440,7 +441,12 @@ class OutgoingTransfers:
             return
         del self._live[transfer.owner]
         transfer.generation.store.release_quarantine(transfer.owner)
-        self.record(report, error, transfer.namespace, transfer.traffic)
+        # A reader that waits for its blocks may share this host's cores, so the log line of its pull is written later.
+        is_awaited = error is None and transfer.traffic is TrafficClass.STORE
+        self.record(report, error, transfer.namespace, transfer.traffic, self._log_later if is_awaited else log_handoff)
+
+    def _log_later(self, report: HandoffReport, error: KvferryError | None) -> None:
+        self.deferred.add(asyncio.get_running_loop(), partial(log_handoff, report, error))
 
     def record(
         self,
