@@ -138,6 +138,8 @@ class TransferAgent(Runtime):
         self._offers.begin(plan)
         for request in plan.failed:
             self._loads.abort(request, CancelledByCallerError("the load has failed on another rank"))
+        for request in plan.preempted:
+            self._loads.preempt(request)
         for method, sources in ((api.DECLINE, plan.declined), (api.RENEW, plan.renewed)):
             # Each of the prefill instance's sidecars must be told only once to free or keep a prompt's KV. All decode ranks run
             # this code, so they divide the sidecars' addresses among themselves round-robin.
