@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
-from types import CodeType, ModuleType
+from types import CodeType, MethodType, ModuleType
 
 __all__ = ["MOVED_MODULES", "MOVED_NAMES", "RENAMED_MEMBERS", "AliasFinder"]
 
@@ -772,7 +772,8 @@ _POOL_MEMBERS = {
 }
 
 # "new.module": {"NewClass": {"old_member": "new_member", "method(old_parameter)": "new_parameter"}}. A new member may be a
-# dotted path. The old spellings exist under every import path, because callers also get instances from other modules.
+# dotted path, or "module:function". The old spellings exist under every import path, because callers also get instances from
+# other modules.
 RENAMED_MEMBERS: dict[str, _Members] = {
     "kvferry.kvstore.daemon.pools.base": {"BasePool": _POOL_MEMBERS},
     "kvferry.kvstore.daemon.cache.pool": {
@@ -790,6 +791,12 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "probe": "gate.probe",
             "retain": "holds.retain",
             "retire_head": "deleter.retire_head",
+        }
+    },
+    "kvferry.kvstore.daemon.transfers.incoming": {
+        "IncomingTransfers": {
+            "await_quiescence": "kvferry._released.engine_handlers:await_quiescence",
+            "follow_layers": "kvferry._released.engine_handlers:follow_layers",
         }
     },
     "kvferry.kvstore.daemon.transfers.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
@@ -1015,7 +1022,10 @@ class _ExtendingLoader(SourceFileLoader):
 
 
 def _forward_member(path: str) -> property:
-    """Return a property that reads and writes the attribute at the dotted ``path``."""
+    """Return a property that reads and writes the attribute at the dotted ``path``, or binds ``module:function`` as a method."""
+    module, _, function = path.partition(":")
+    if function:
+        return property(lambda self: MethodType(getattr(importlib.import_module(module), function), self))
     *owners, name = path.split(".")
     return property(attrgetter(path), lambda self, value: setattr(functools.reduce(getattr, owners, self), name, value))
 

@@ -309,7 +309,7 @@ class Sidecar:
             pool.loops.append(partial(erase_history, self._order, node.lookups))
             self._pools[spec.id] = pool
             self._nodes[spec.id] = node
-            self._exporter.add_pool(node, node.prefetches if isinstance(node, CachePool) else None)
+            self._exporter.add_pool(node)
             self._links.memories.append(memory)
             self._stack.push_async_exit(stack.pop_all())
         return pool

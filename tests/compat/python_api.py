@@ -60,6 +60,8 @@ def _resolve_renames(cls, members):
         if parameter:
             key = "()" if member == "__init__" else member
             members[key] = re.sub(rf"\b{new}\b", parameter, members[key])
+        elif ":" in new:
+            members[member] = describe_name(new)["()"]
         elif member in members and f"{cls.__name__}.{member}" not in _CALLBACKS:
             owner, _, name = new.rpartition(".")
             members[member] = (describe(_find_type(cls, owner)) if owner else members).get(name, "missing")

@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 # How long one call waits for a read from a peer whose address the client has given. The client's timeout is longer for those.
 _PULL_CALL_SECONDS = 15.0
-_ARENA_REGION = 0
 # Loading a prefix back into a full pool for a client means waiting for others to release blocks. Blocks that have been in use for
 # longer than this are not waited for, because their user may never release them, or may itself be waiting for this load. The
 # client gets a shorter prefix instead.
@@ -238,7 +237,7 @@ class Leases:
 
     def _read_header(self, block: BlockId | None) -> Header | None:
         generation = self.state.generation
-        return None if block is None else read_header(generation.regions.memory(_ARENA_REGION), generation.store.layout, block)
+        return None if block is None else read_header(generation.arena, generation.store.layout, block)
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:

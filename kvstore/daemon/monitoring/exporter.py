@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
 from itertools import product
 
@@ -18,7 +18,6 @@ from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.tiers.costs import PrefetchOutcome
 from kvferry.node import RDMA_REQUIRED, NodeState, Port, Refusal
 from kvferry.transfer.exchange.reading import is_peer_abort
 from kvferry.transfer.fabric.diagnosis import Signal
@@ -52,7 +51,6 @@ class Exporter:
         self._is_waiting = is_waiting
         self._describe_progress = describe_progress
         self._nodes: list[BasePool] = []
-        self._prefetches: dict[BasePool, Mapping[PrefetchOutcome, int]] = {}
         self._sent: dict[tuple[TrafficClass, Path, str], tuple[Counter, Counter, list[Histogram]]] = {}
         self._metrics = metrics = Metrics(SIDECAR_TABLE, SIDECAR_PREFIX)
         ProcessCollector(registry=metrics.registry)
@@ -64,14 +62,9 @@ class Exporter:
             metrics.counter("transfers").labels(traffic.name.lower(), path.value, _COMPLETE)
             metrics.counter("path_fallbacks").labels(path.value)
 
-    def add_pool(self, node: BasePool, prefetches: Mapping[PrefetchOutcome, int] | None = None) -> None:
-        """Include a pool in the metrics. One that caches blocks also has live counts of its ``prefetches``.
-
-        The sidecar is ready only while the first pool that was added has a worker.
-        """
+    def add_pool(self, node: BasePool) -> None:
+        """Include a pool in the metrics. The sidecar is ready only while the first pool that was added has a worker."""
         self._nodes.append(node)
-        if prefetches is not None:
-            self._prefetches[node] = prefetches
 
     def add_fabric(self, fabric: FabricMonitor) -> None:
         fabric.on_sample = FabricMetrics(self._metrics).add
@@ -131,10 +124,10 @@ class Exporter:
             }
             for name, value in values.items():
                 metrics.gauge(name).labels(node.address.node).set(value)
-            if node in self._prefetches:
+            if prefetches := getattr(node, "prefetches", None):  # Only a pool that caches blocks has them.
                 num_retained = store.ask(lambda pool, _: pool.num_retained) if (store := node.state.store_or_none) else 0
                 metrics.gauge("retained_blocks").labels(node.address.node).set(num_retained)
-                for outcome, count in self._prefetches[node].items():
+                for outcome, count in prefetches.items():
                     counter = metrics.counter("prefetches").labels(node.address.node, outcome.value)
                     counter.reset()
                     counter.inc(count)

@@ -103,7 +103,7 @@ class CacheServices:
             disk=node.disk,
             objects=node.objects,
         )
-        self._long_reads = LongReads(self._release_abandoned)
+        self._long_reads = LongReads(self._release)
         self._prefetcher = Prefetcher(self._restorer, state=node.state, lifecycle=node.lifecycle, prefetches=node.prefetches)
         self._leases = leases = Leases(
             state=node.state,
@@ -247,11 +247,8 @@ class CacheServices:
 
     def _release(self, owner: OwnerId) -> None:
         self.forget(owner)
-        self._node.pushes.release(owner, self._node.state.last_generation)
-
-    def _release_abandoned(self, owner: OwnerId) -> None:
-        if self._node.state.store_or_none is not None:
-            self._release(owner)
+        if (generation := self._node.state.generation_or_none) is not None:
+            self._node.pushes.release(owner, generation)
 
     async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
         grant = self._leases.open_grant(request)

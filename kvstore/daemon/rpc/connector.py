@@ -17,6 +17,7 @@ from typing import Any
 
 import grpc.aio
 
+from kvferry._released import engine_handlers
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import ProtocolError, StaleGrantError
 from kvferry.handoff import HandoffReport, RankPool, Ticket
@@ -40,7 +41,6 @@ from kvferry.types import RequestId, Role
 
 __all__ = ["ConnectorService"]
 
-_DEFAULT_SECONDS = 30.0
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
@@ -202,8 +202,7 @@ class ConnectorService:
 
         They connect to any address that the caller names, so serve them only on private sockets.
         """
-        methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.RENEW, api.AWAIT_PROMPT]
-        return [(method, partial(self._relay, method)) for method in methods]
+        return engine_handlers.list_relays(self._peers)
 
     async def register(self, rank: OpenRank, node: BasePool, socket: Path) -> None:
         """Record that an engine rank is about to attach to the pool ``node``, and will serve RPCs on the Unix ``socket``."""
@@ -268,11 +267,6 @@ class ConnectorService:
     async def _locate(self, _: Empty, __: rpc.Call) -> tuple[str, Sequence[RankPool]]:
         self._data_port.services[self._callers.target] = self._callers.serve
         return f"{self._callers.target}@{self._data_port.advertised}", [rank.pool for rank in self.list_ranks()]
-
-    async def _relay(self, method: rpc.Rpc[Any, Any], request: object, call: rpc.Call) -> object:
-        if not call.route:
-            raise ProtocolError(f"{method.method} cannot be relayed", why="the call has no route")
-        return await self._peers.call_rpc(call.route, method, request, rpc.get_timeout(call, _DEFAULT_SECONDS))
 
     def _count_siblings(self, info: OpenRank) -> int:
         if info.tp_size * info.pp_size == 1:

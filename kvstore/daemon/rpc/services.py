@@ -11,7 +11,8 @@ from random import Random
 
 from msgspec import structs
 
-from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, Receive, RevokeGrant
+from kvferry._released import engine_handlers
+from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, RevokeGrant
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.kvstore.daemon.cache.admin import BlocksService
@@ -27,7 +28,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.types import OwnerId, Role, decode_owner
+from kvferry.types import OwnerId, Role
 
 __all__ = ["PoolServices", "with_low_priority"]
 
@@ -71,9 +72,8 @@ class PoolServices:
             (api.ATTACH, self._attach),
             (api.RELEASE, self._release),
             (api.AWAIT_GRANT, lambda request, _: node.incoming.await_grant(request.grant, request.epoch)),
-            (api.AWAIT_LAYERS, lambda request, _: node.incoming.follow_layers(request.grant, request.epoch)),
             (api.PUSH, self._push),
-            (api.RECEIVE, partial(_receive, node)),
+            *engine_handlers.list_transfer_handlers(node),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
 
@@ -214,23 +214,3 @@ async def _wait_while(is_busy: Callable[[], bool]) -> None:
         if not is_busy():
             break
         await asyncio.sleep(_BUSY_POLL_SECONDS)
-
-
-async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
-    """Serve the streaming RPC with which an engine receives KV into blocks that it has allocated.
-
-    The only message is a ticket, which gives the sender this sidecar's address and permission to write the blocks. The stream
-    ends when all KV has arrived, or when the blocks can no longer be written.
-    """
-    grant = node.holds.receive(request)
-    store = node.state.generation.store
-    owner = decode_owner(request.request)
-    try:
-        yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
-        await node.incoming.await_quiescence(grant)
-    except BaseException:
-        store.release(owner)
-        raise
-    # The engine learns that its KV has arrived when this RPC stream ends, so end the stream first and release the sidecar's
-    # reservation of the blocks afterwards. call_soon still runs the release before the engine's next RPC.
-    asyncio.get_running_loop().call_soon(store.release, owner)

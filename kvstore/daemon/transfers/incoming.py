@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import TypeVar
 
-from kvferry.errors import KvferryError, StaleGrantError
-from kvferry.handoff import Grant
+from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.types import BlockId, Epoch, GrantId, decode_owner
+from kvferry.types import BlockId, Epoch, GrantId
 
 __all__ = ["IncomingTransfers"]
 
@@ -27,7 +25,7 @@ class IncomingTransfers:
 
     def __init__(self, get_store: Callable[[], Store], on_end: Callable[[KvferryError | None], None] = lambda _: None) -> None:
         self.on_end = on_end
-        self._get_store = get_store
+        self.get_store = get_store
         self._waiters: dict[GrantId, set[asyncio.Event]] = defaultdict(set)
         self._watchers: dict[GrantId, Callable[[], None]] = {}
 
@@ -66,39 +64,16 @@ class IncomingTransfers:
 
         Raises the transfer's error if it fails. Safe to cancel.
         """
-        store = self._get_store()
+        store = self.get_store()
         try:
-            blocks = await self._wait_for(grant, lambda: store.adopt(grant, epoch))
+            blocks = await self.wait_for(grant, lambda: store.adopt(grant, epoch))
         except KvferryError as error:
             self.on_end(error)
             raise
         self.on_end(None)
         return blocks
 
-    async def await_quiescence(self, grant: Grant) -> None:
-        """Wait for an incoming transfer to complete. If it fails, raise its error only once no write can reach its blocks."""
-        try:
-            await self.await_grant(grant.grant, grant.epoch)
-        except KvferryError:
-            store = self._get_store()
-            owner = decode_owner(grant.request)
-            await self._wait_for(grant.grant, lambda: None if store.is_quarantined(owner) else True)
-            raise
-
-    async def follow_layers(self, grant: GrantId, epoch: Epoch) -> AsyncIterator[int]:
-        """Yield how many leading layers of an incoming transfer have arrived, until all have or the transfer has ended."""
-        store = self._get_store()
-        known = 0
-
-        def poll() -> int | None:
-            layers = store.layers_in(grant, epoch)
-            return layers if layers > known else None
-
-        with store.counting(grant), contextlib.suppress(StaleGrantError):
-            while (known := await self._wait_for(grant, poll)) < store.layout.layers:
-                yield known
-
-    async def _wait_for(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
+    async def wait_for(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
         """Call ``poll`` now and after each change of an incoming transfer, and return its first result that is not None."""
         self._loop = asyncio.get_running_loop()
         event = asyncio.Event()
