@@ -129,11 +129,17 @@ class SchedulerSide:
         # The work to send to the ranks with the next step: KV to load, and remote prefills whose KV this engine does not need.
         self._loads: list[Load] = []
         self._declined: list[Source] = []
+        self._preempted: list[RequestId] = []
 
     @property
     def num_requests(self) -> int:
         """The number of unfinished requests in the engine."""
         return len(self._records.unfinished)
+
+    @property
+    def has_handoffs(self) -> bool:
+        """Whether this engine keeps KV for another instance, or another keeps KV for this one."""
+        return bool(self._records.kept or self._renewals.requests or self._declined)
 
     @property
     def may_skip_states(self) -> bool:
@@ -225,6 +231,25 @@ class SchedulerSide:
         self._withdrawal_salt = salt
         self._isolate_stale_kv()
 
+    def preempt_transfers(self) -> int:
+        """Make the next step end all transfers that depend on another process. Return the number of hand-offs that this ends.
+
+        Their prompts are recomputed by their decode instances.
+        """
+        self.store.preempt()
+        incoming = map(self._records.unfinished.__getitem__, self._renewals.requests)
+        records = [each for each in (*self._records.kept.values(), *incoming) if not each.is_preempted]
+        for record in records:
+            record.is_preempted = True
+            if record.id in self._records.kept:
+                self._prefill_planner.withdraw(record)
+            elif record.source is None:
+                self._preempted.append(record.id)
+            else:
+                self._decline(record, record.source)
+                self._records.set_wait(record, record.wait._replace(needs_state=True))
+        return len(records)
+
     def rename_engine(self, engine: str) -> None:
         """Use the ID that vLLM gives each engine that it restores from a process snapshot."""
         self._engine = engine
@@ -312,7 +337,6 @@ class SchedulerSide:
         self._records.set_wait(record, Wait(num_reserved_blocks=num_reserved))
         # The prefill instance's KV is requested only once. After a preemption, the prompt is recomputed locally.
         source = record.source
-        record.source = None
         if source is None:
             # Another connector in a MultiConnector may have shortened the prompt after kvferry looked it up in the KV store. If
             # so, look it up again.
@@ -324,13 +348,10 @@ class SchedulerSide:
             if tokens:
                 self.store.read(request, tokens, blocks.get_block_ids())
             return
-        request.kv_transfer_params["do_remote_prefill"] = False
-        if self.splits is not None:
-            self.splits.ended(record.id)
         if not tokens:
-            self._renewals.discard(record.id)
-            self._declined.append(source)
+            self._decline(record, source)
             return
+        self._forget_source(record)
         start = record.num_cached
         in_step = record.loads_in_step
         # If vLLM loads fewer tokens than the connector reported as available, the hand-off fails safely. The two instances then
@@ -433,13 +454,20 @@ class SchedulerSide:
         self._records.note_step()
         renewed = self._renewals.take_due(time.monotonic())
         asked = () if self.splits is None else self.splits.take_asked()
-        if not (self._loads or self._declined or asked or renewed) and stored is EMPTY_STORE_PLAN:
+        if not (self._loads or self._declined or self._preempted or asked or renewed) and stored is EMPTY_STORE_PLAN:
             return plan
         plan = replace(
-            plan, loads=tuple(self._loads), declined=tuple(self._declined), stored=stored, asked=asked, renewed=renewed
+            plan,
+            loads=tuple(self._loads),
+            declined=tuple(self._declined),
+            preempted=tuple(self._preempted),
+            stored=stored,
+            asked=asked,
+            renewed=renewed,
         )
         self._loads = []
         self._declined = []
+        self._preempted = []
         return plan
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
@@ -472,6 +500,18 @@ class SchedulerSide:
         if is_cleared := reset():
             self.store.forget_events()
         return is_cleared
+
+    def _decline(self, record: Record, source: Source) -> None:
+        """Tell a request's prefill instance to free its KV. The request goes on without it."""
+        self._forget_source(record)
+        self._renewals.discard(record.id)
+        self._declined.append(source)
+
+    def _forget_source(self, record: Record) -> None:
+        record.source = None
+        record.request.kv_transfer_params["do_remote_prefill"] = False
+        if self.splits is not None:
+            self.splits.ended(record.id)
 
     def _count_partial_hit(self) -> int:
         """Return by how many tokens vLLM's prefix cache hit can exceed the length that it tells the connector.

@@ -48,6 +48,8 @@ class OptionalFeature(StrEnum):
     """The engine can identify the weights that it runs. Otherwise it shares no KV."""
     WEIGHT_UPDATES = "weight_updates"
     """kvferry follows changes of the engine's weights and adapters. Otherwise it requires that they cannot change."""
+    PAUSES = "pauses"
+    """kvferry's transfers end when the engine pauses, sleeps or resets its cache."""
     PINNED_MEMORY = "pinned_memory"
     LOAD_RESERVE = "load_reserve"
     """vLLM keeps enough blocks free for the requests that have loaded their KV to run."""

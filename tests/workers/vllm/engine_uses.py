@@ -27,6 +27,7 @@ _OWNERS = {
     "compat/shutdown server/shutdown": "api_server moves_at_shutdown",
     "server/middleware server/hooks vllm_plugin": "api_server",
     "withdrawal compat/zeroing": "api_server withdrawal",
+    "pausing compat/pausing": "pauses",
     "compat/polling": "idle_waits",
     "compat/device_memory handoff/hooks": "page_table_budget",
     "handoff/overlap": "load_overlap",

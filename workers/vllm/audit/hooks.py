@@ -36,6 +36,9 @@ class AuditingScheduler(SchedulerHooks):
     def is_busy(self) -> bool:
         return self._audits.is_busy
 
+    def preempt_work(self) -> None:
+        self._audits.cancel_tasks("the engine was paused during the audit")
+
     def plan_step(self, step: Step, metadata: StepMetadata) -> None:
         metadata.sketches = self._audits.plan(step)
 

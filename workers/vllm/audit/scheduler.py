@@ -231,6 +231,10 @@ class AuditScheduler:
         for sketch in sketches:
             self._tasks.apply(sketch, self._weights.identity)
 
+    def cancel_tasks(self, obstacle: str) -> None:
+        """End the audits for which the ranks are still reading KV, and release their blocks."""
+        self._tasks.cancel_all(obstacle)
+
     def finish_request(self, request: Request, tables: Sequence[Sequence[int]] = ()) -> dict[str, Any] | None:
         """Update the audits for a finished request.
 
@@ -379,5 +383,5 @@ class AuditScheduler:
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
         """Cancel all audit tasks before vLLM resets its prefix cache, which it refuses to do while any block is held."""
-        self._tasks.cancel_all("the prefix cache was reset during the audit")
+        self.cancel_tasks("the prefix cache was reset during the audit")
         return reset()

@@ -1,12 +1,12 @@
 """Declares all that the vLLM adapter uses and patches. It can be imported without vLLM.
 
 ``core`` lists the names without which the engine refuses to start. The features are in ``weights``, ``failover``, ``handoffs``,
-``caches`` and ``server``, and each points to the code that starts it. ``names`` has the places and the prefixes that they share.
-``hooks`` declares the events that a feature can receive.
+``caches``, ``pauses`` and ``server``, and each points to the code that starts it. ``names`` has the places and the prefixes that
+they share. ``hooks`` declares the events that a feature can receive.
 """
 
 from kvferry.workers.features.declarations import EngineAdapter
-from kvferry.workers.vllm.features import caches, core, failover, handoffs, server, weights
+from kvferry.workers.vllm.features import caches, core, failover, handoffs, pauses, server, weights
 from kvferry.workers.vllm.features.names import Place as Place
 
 # A later feature wraps an earlier one, where both patch a method or add middleware.
@@ -36,6 +36,7 @@ _FEATURES = (
     caches.CACHE_FEED,
     caches.AUDITS,
     caches.WITHDRAWAL,
+    pauses.PAUSES,
     handoffs.IDLE_WAITS,
 )
 

@@ -50,6 +50,9 @@ class SchedulerHooks(Hooks):
         """Return True to keep an idle engine stepping."""
         return False
 
+    def preempt_work(self) -> None:
+        """Cancel what keeps the engine stepping, because a pause waits for that. It runs in each step until then."""
+
     def take_counts(self) -> dict[str, int]:
         """Return the increments of metrics since the last call."""
         return {}

@@ -9,7 +9,7 @@ instance may compute the end of the prompt (split prefill).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
 from itertools import takewhile
 from typing import Any
@@ -71,6 +71,11 @@ class Renewals:
         # Maps each queued request to the time at which its KV lease must next be renewed, and to the prefill instance that has
         # the KV. The earliest renewal comes first.
         self._queued: dict[RequestId, tuple[float, Source]] = {}
+
+    @property
+    def requests(self) -> Collection[RequestId]:
+        """The requests whose KV is still with a prefill instance."""
+        return self._queued.keys()
 
     def add(self, request: RequestId, source: Source, now: float) -> None:
         self._queued[request] = now + self._interval, source

@@ -162,7 +162,7 @@ class PrefillPlanner:
         if is_kept:
             self._hold_windows(prefill, blocks)
             if not has_succeeded(request):
-                self._unwanted.append(record.id)
+                self.withdraw(record)
                 return True, None
         tokens = request.num_prompt_tokens if prefill.is_cut else 0
         source = Source(engine, (), prefill.name, tokens=tokens, may_share=may_share, num_outputs=prefill.num_outputs)
@@ -173,6 +173,10 @@ class PrefillPlanner:
         self._responses.append(response := _Response(record.id, {}, source, blocks[0] if lists_blocks else []))
         self._fill_params(response)
         return is_kept, response.params
+
+    def withdraw(self, record: Record) -> None:
+        """Make the next step stop offering a finished request's KV."""
+        self._unwanted.append(record.id)
 
     def release_sent(self, requests: Iterable[str]) -> None:
         for req_id in map(RequestId, requests):

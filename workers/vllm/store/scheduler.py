@@ -78,6 +78,7 @@ class StoreScheduler:
         self._adapters: Mapping[int, str | None] = {}
         self._has_events = has_events and groups.has_all_tokens
         self._events = EventAggregator(1)
+        self._is_preempted = False  # Whether a pause is waiting for the latest step.
         self._generation = 0
         self._retracted: list[Change] = []
         self._ended_events: list[EventAggregator] = []  # These still have blocks to retract, which takes several steps.
@@ -108,7 +109,7 @@ class StoreScheduler:
 
         That work includes pending KV events, because vLLM publishes them only during a step.
         """
-        awaits_events = self._has_events and bool(self._planner.pools) and self.has_pending_calls
+        awaits_events = self._has_events and bool(self._planner.pools) and self.has_pending_calls and not self._is_preempted
         return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
 
     @property
@@ -166,6 +167,11 @@ class StoreScheduler:
         self._tails.cancel()
         self._planner.cancel_waiting()
         self._send_orders()
+
+    def preempt(self) -> None:
+        """Stop waiting for the store's pools, so that only running copies keep the engine busy. This lasts for one step."""
+        self.release_blocks()
+        self._is_preempted = True
 
     def add_request(self, request: Request, weights: str) -> None:
         """Start the store lookup for a new request. ``weights`` identifies the engine's weights in the block keys."""
@@ -247,6 +253,7 @@ class StoreScheduler:
     def build_plan(self, step: Step, requests: Mapping[RequestId, Request]) -> StorePlan:
         """Return the ranks' store reads and writes for a step whose blocks have been allocated."""
         planner = self._planner
+        self._is_preempted = False
         if not self._latest:  # There is no store work if no rank has ever attached to a store pool.
             return EMPTY_STORE_PLAN
         if planner.pools:
