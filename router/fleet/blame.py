@@ -96,6 +96,14 @@ class RefusedError(PeerUnavailableError):
     """A healthy instance will not continue a request, because it differs from the one that has served it so far."""
 
 
+class PausedError(PeerUnavailableError):
+    """An engine is paused or asleep. That is no failure, so the request waits for an instance that runs."""
+
+
+class LongPauseError(PausedError):
+    """An engine has been paused for so long that the requests which it has begun should move too."""
+
+
 class StoppingError(PeerUnavailableError):
     """An engine is shutting down, although its health check may still pass."""
 
@@ -119,7 +127,7 @@ def may_be_lag(error: KvferryError) -> bool:
 
 def find_scope(error: KvferryError) -> Scope:
     """Return the narrowest scope that explains a failed attempt."""
-    if isinstance(error, RouterError | LagError | RefusedError):
+    if isinstance(error, RouterError | LagError | RefusedError | PausedError):
         return Scope.REQUEST
     if isinstance(error, UnexplainedError):
         return Scope.UNDECIDED

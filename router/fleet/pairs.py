@@ -22,6 +22,8 @@ __all__ = ["PairTable"]
 
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
+# After a trainer's step, the instances whose resume is noticed first get all the waiting requests.
+_PAUSED_CHECK_SECONDS = 0.5
 _MIN_RETRY_SECONDS = 0.5
 _MAX_RETRY_SECONDS = 5.0
 _PREFILL, _DECODE = _SIDES = (0, 1)
@@ -80,6 +82,8 @@ class PairTable:
             status.next_probe = math.inf
         if pair.is_aggregated:
             status.next_probe = min(status.next_probe, now + _HEALTH_CHECK_SECONDS)
+            if not status.error and (instance := self._records.get(pair.decode.name)) and instance.is_paused:
+                status.next_probe = min(status.next_probe, now + _PAUSED_CHECK_SECONDS)
         if status.error or status.state is not PairState.READY:  # Most health checks change nothing.
             self._transition(status, _Event.PROBE_FAILED if status.error else _Event.PROBE_OK)
         for side, name in enumerate(pair.key):

@@ -69,6 +69,8 @@ class Evidence:
         sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff else (0,)
         for side in sides:
             name = pair.key[side]
+            if self._registry.is_engine_paused(name):
+                continue
             peers = (each for each in self._registry.list_ready(demand.model, demand.engine, side) if each != name)
             if self._ledger.note_timeout(name, silent_since, peers, self._clock.now()):
                 log.warning("node is suspended, because its requests time out: %s", shown(node=name))

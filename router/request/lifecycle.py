@@ -31,7 +31,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, find_scope
+from kvferry.router.fleet.blame import EngineError, PausedError, RefusedError, Scope, find_scope
 from kvferry.router.request.steps import (
     Blame,
     CallerLeft,
@@ -178,6 +178,7 @@ class Attempts:
         self._rollout_since: float | None = None
         # Retries that wait for a rollout of weights or adapters. They do not count toward max_attempts.
         self._num_rollout_retries = 0
+        self._num_pauses = 0  # Nor do the attempts that have met a paused instance.
         self._source: _Source | None = None
 
     @property
@@ -316,6 +317,10 @@ class Attempts:
         if isinstance(event.error, RefusedError) and not self._has_token:
             commands.append(Retry(event.part, event.error))
             wait = 0.0
+        elif isinstance(event.error, PausedError) and not (self._rules.streams and self._has_token):
+            commands.append(Retry(event.part, event.error))
+            wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * self._num_pauses)
+            self._num_pauses += 1
         elif self._may_retry(event, now):
             commands.append(Retry(event.part, event.error))
             self._num_retries += 1

@@ -13,6 +13,7 @@ from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
 from kvferry.errors import KvferryError, Reason, Stage
 from kvferry.handoff import HandoffReport
+from kvferry.router.fleet.blame import PausedError
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.request import steps
 from kvferry.router.request.evidence import Evidence
@@ -73,7 +74,7 @@ class Outcomes:
     def report_failure(self, part: Part, error: KvferryError) -> None:
         """Report a failure that the current attempt's instances may have caused."""
         position = self._position
-        if position.pair is None or position.demand is None:
+        if position.pair is None or position.demand is None or isinstance(error, PausedError):
             return
         self._suspicion.note_failure(position.pair, part, error)
         # The KV of a move comes from the request's previous decode instance, so the prefill instance is not at fault.
@@ -85,6 +86,8 @@ class Outcomes:
             self._failures.blame(position.pair, part, error, position.demand.model)
 
     def report_retry(self, part: Part, error: KvferryError) -> None:
+        if isinstance(error, PausedError):
+            return
         pair = self._position.pair
         if self._failures.is_counted:
             # The attempt counter has already advanced, so the failed attempt has the previous number.

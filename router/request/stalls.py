@@ -1,11 +1,11 @@
-"""Decides what a request does when one of its instances is reported hung or down."""
+"""Decides what a request does when one of its instances is reported hung, down or paused."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from kvferry.errors import KvferryError, Reason
-from kvferry.router.fleet.blame import StoppingError
+from kvferry.router.fleet.blame import LongPauseError, PausedError, StoppingError
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Request
@@ -17,6 +17,7 @@ from kvferry.router.request.outputs import OutputProgress, OutputQueue
 from kvferry.router.request.position import Position
 from kvferry.router.request.request_failures import RequestFailures, locate_error
 from kvferry.router.request.steps import Part
+from kvferry.router.scheduling.recalls import may_be_queued
 
 # A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
 # is left to finish.
@@ -61,11 +62,20 @@ class StallHandler:
         if position.origin:  # The target of a move has stalled, and its source still works.
             return steps.Stayed(error)
         is_down = isinstance(error, StoppingError)
-        if (self._has_left_hung and not is_down) or position.demand.only:
+        is_hung = not (is_down or isinstance(error, PausedError))
+        if (self._has_left_hung and is_hung) or position.demand.only:
             return None
 
         self._progress.recall()
         error = locate_error(error, part, position.pair)
+        if isinstance(error, PausedError):
+            flight = position.feedback.flight
+            has_begun = self._machine.is_mid_stream or not (flight and may_be_queued(flight))
+            if has_begun and not isinstance(error, LongPauseError):  # A trainer expects the engine to keep or finish it.
+                return None
+            # Its other instance would keep blocks for it, so it waits in the router even if it has nowhere else to go.
+            if not has_begun and flight and flight.holds_prefill:
+                return steps.Failed(part, error)
         streaming_from = position.pair.decode if position.pair and self._machine.is_mid_stream else None
         if streaming_from and is_down and part is Part.DECODE:
             return steps.Failed(part, error) if self._is_stream_lost() else None
@@ -74,7 +84,7 @@ class StallHandler:
         if not self._failures.has_alternative(position.demand, name, streaming_from):
             return None
 
-        self._has_left_hung |= not is_down
+        self._has_left_hung |= is_hung
         if streaming_from and streaming_from.can_prove:
             # Keep the request running until another instance has taken over. The others may refuse it, and this one may recover.
             self._outcomes.report_failure(part, error)

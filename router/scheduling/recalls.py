@@ -84,7 +84,7 @@ class Recalls:
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
         known = self._flights.get(source, {})
-        flights = [each for each in reversed(known) if each.host is source and _may_wait(each)]
+        flights = [each for each in reversed(known) if each.host is source and may_be_queued(each)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
         flights.sort(key=lambda each: not _surely_waits(each))
@@ -158,7 +158,7 @@ def _get_arrival(flight: Flight) -> float:
     return flight.times[Progress.DISPATCHED]
 
 
-def _may_wait(flight: Flight) -> bool:
+def may_be_queued(flight: Flight) -> bool:
     """Return False for a request whose recall could discard much of a response."""
     if not (flight.recall and flight.hides_output):
         return True

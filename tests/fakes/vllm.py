@@ -54,6 +54,7 @@ class FakeVllm:
         started: Set when the prefill with a transfer ID starts. Shared by all servers.
         num_blocks: The size of the KV cache that the metrics report, if any.
         paused: What /is_paused reports, or None if the development routes are off.
+        is_refusing: Refuse every prompt, as vLLM 0.36 does during a pause.
         weights: The header with the weight status, if /health has one.
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
         keeps_kv: If False, it ignores kv_transfer_params, as it would without a connector.
@@ -74,6 +75,7 @@ class FakeVllm:
     started: dict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
     num_blocks: int = 0
     paused: bool | None = None
+    is_refusing: bool = False
     weights: str = ""
     connector: str = ""
     models: tuple[str, ...] = ("m",)
@@ -166,6 +168,8 @@ class FakeVllm:
             self.asked.append(Asked(request.path, {name.lower(): value for name, value in request.headers.items()}, body))
         if self.hold is not None:
             await self.hold.wait()
+        if self.is_refusing:
+            return _build_pause_refusal(is_stream=body.get("stream"))
         if self.aborts == "stopping" or (self.aborts and not is_canary):
             self.num_cut += 1
             return _build_aborted(request.path, is_stream=body.get("stream"))
@@ -242,6 +246,13 @@ class FakeVllm:
                 transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}
         usage = {"prompt_tokens": len(str(prompt)), "completion_tokens": 4, "prompt_tokens_details": {"cached_tokens": cached}}
         return {"text": f"answer to {json.dumps(prompt)}", "usage": usage, "kv_transfer_params": transfer}
+
+
+def _build_pause_refusal(*, is_stream: bool) -> web.Response:
+    body = {"error": {"message": "Generation is paused. Please retry after it resumes.", "code": 503}}
+    if not is_stream:
+        return web.json_response(body, status=503)
+    return web.Response(text=f"data: {json.dumps(body)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
 
 
 def _build_aborted(path: str, *, is_stream: bool) -> web.Response:

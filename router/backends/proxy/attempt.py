@@ -33,7 +33,7 @@ from kvferry.router.backends.proxy.resume.movable import Movable
 from kvferry.router.backends.proxy.resume.trail import parse_versions
 from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
-from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, RefusedError, RolloutError, StoppingError
+from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, PausedError, RefusedError, RolloutError, StoppingError
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads import sse
 from kvferry.router.payloads.bodies import find_message, has_final_event, is_json, is_set
@@ -107,6 +107,10 @@ class ProxyAttempt(ABC, Generic[M]):
         request = self._request
         instance = self._pair.prefill if part is steps.Part.PREFILL else self._pair.decode
         monitor = self._monitors[instance.name]
+        if isinstance(error, PausedError):
+            self._run.suspicion.excuse(instance.name)
+            monitor.note_pause()
+            return error
         refusal = self._refusals.get(instance.name)
         if is_unsent(error) or isinstance(error, StoppingError):
             self._run.suspicion.excuse(instance.name)
@@ -252,6 +256,8 @@ class ProxyAttempt(ABC, Generic[M]):
                     if self._recorder.has_stopped:
                         return self._request.build_ending() or b""
                     if len(accepted) < len(events):
+                        if not self._has_token and (ending := await self._explain_empty_stream()):
+                            return ending
                         break
                     has_sent_all = self._end.is_whole
         except PeerUnavailableError:
@@ -260,6 +266,10 @@ class ProxyAttempt(ABC, Generic[M]):
         if not has_sent_all:
             raise response.create_error("the stream ended before the response was complete")
         return b""
+
+    async def _explain_empty_stream(self) -> bytes | None:
+        """Return the events that end a stream whose ``[DONE]`` has come before any token, or None if that is a failure."""
+        return None
 
     async def _settle_withheld(self, response: Response, events: bytes, withheld: Withheld) -> bytes:
         """Append the error or abort events that the plug-in has withheld to a batch, or raise the failure behind them."""

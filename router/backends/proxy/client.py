@@ -17,7 +17,7 @@ from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.http.session import Session, WebSocket
-from kvferry.router.fleet.blame import EngineError, UnexplainedError
+from kvferry.router.fleet.blame import EngineError, PausedError, UnexplainedError
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.bodies import parse, write
 
@@ -29,6 +29,8 @@ _MAX_QUOTED_BYTES = 1000
 _ENGINE_DEAD = re.compile(
     r'(?:^|"message": ?")(?:EngineCore encountered an issue|The server had an error while processing your request)'
 )
+# vLLM's refusal of a request during a pause, from 0.36 on. Earlier releases queue the request.
+_PAUSED = re.compile(r'(?:^|"message": ?")Generation is paused')
 
 
 class EngineCrashedError(Exception):
@@ -69,6 +71,8 @@ class Client:
         """Return the exception for a connection failure or a server error. ``is_internal`` means that its status is 500."""
         if _ENGINE_DEAD.search(why):
             return EngineCrashedError(why)
+        if _PAUSED.search(why):
+            return PausedError("the engine is paused", where=Where(peer=self.name))
         if is_internal:  # Whether the request or the instance is at fault is decided later.
             return EngineError("the engine returned an internal error", where=Where(peer=self.name), why=why)
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)

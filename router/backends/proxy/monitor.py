@@ -146,6 +146,13 @@ class ProxyMonitor:
     def note_return(self) -> None:
         """Report that the instance is listed again. It was not checked meanwhile, so that time is no evidence of a hang."""
 
+    def note_pause(self) -> None:
+        """Send the instance no more prompts, because a response shows that it is paused. A check ends that."""
+        name = self.client.name
+        if not self._registry.is_engine_paused(name):
+            self._registry.set_paused(name, is_paused=True)
+            self._registry.check_soon(name)
+
     def close(self) -> None:
         """End any subscriptions to the instance."""
         self._follow_events([])

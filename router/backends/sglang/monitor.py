@@ -27,7 +27,7 @@ from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonito
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.sglang.step_reports import StepReports, read_max_adapters, read_speed_settings
 from kvferry.router.estimates.batch import BatchReport
-from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
+from kvferry.router.fleet.blame import HungError, PausedError, RolloutError, StoppingError, UnexplainedError, recast
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import SGLANG, Pair
@@ -38,6 +38,8 @@ from kvferry.types import Role
 
 __all__ = ["Monitor"]
 
+# SGLang reports a pause before the step ends whose requests it aborts. Their responses get this long to arrive.
+_ABORT_SECONDS = 2.0
 _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
 _DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
@@ -98,6 +100,7 @@ class Monitor(ProxyMonitor):
         self._alive_at = clock.now()
         self._checked_at = -math.inf
         self._is_hung = False
+        self._paused_since = math.inf
         self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
 
     @property
@@ -124,6 +127,7 @@ class Monitor(ProxyMonitor):
                 self._report_stall(self.client.name, error)
             raise
         self._is_hung = False
+        self._release_requests(is_paused=is_paused)
         if Feature.LEAVING in self.features:
             raise StoppingError("SGLang is shutting down", where=self._where)
         if self._unidentified and not is_paused:
@@ -166,6 +170,13 @@ class Monitor(ProxyMonitor):
         """SGLang also refuses a request that fits the model's context, but not its KV cache."""
         super()._read_context(cards)
         self.max_context_tokens = min(self.max_context_tokens, self._max_request_tokens)
+
+    def _release_requests(self, *, is_paused: bool) -> None:
+        """Let the requests that wait for a paused instance wait in the router instead, where they hold no blocks."""
+        now = self._clock.now()
+        self._paused_since = min(self._paused_since, now) if is_paused else math.inf
+        if now - self._paused_since >= _ABORT_SECONDS and self._registry.get_load(self.client.name):
+            self._report_stall(self.client.name, PausedError("SGLang is paused", where=self._where))
 
     async def _check(self) -> bool:
         """Return whether the instance is paused."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
+from kvferry.router.backends.proxy.aborts.responses import build_aborted
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import ends_generation
@@ -32,6 +34,7 @@ from kvferry.router.backends.vllm.prefill_progress import PrefillProgress
 from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.fleet.blame import RefusedError, RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.payloads.bodies import is_set
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Ending
 from kvferry.router.request.move import Move
@@ -60,6 +63,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._obstacle: Obstacle | None = None  # Why the decode request follows the prefill response.
         self._started = backend.clock.now()
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
+        self._aborted: bytes | None = None  # The client's response, once the prefill instance has aborted the request.
         self._num_aborted = self._monitors[self._decode].num_aborted
 
     async def prefill(self) -> Ending | None:
@@ -87,9 +91,11 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             if self._feedback.flight:
                 self._backend.overlap.release(self._feedback.flight)
             monitor.note_done(self)
+        if self._aborted and self._params is not None:
+            return None if self._has_output else self._report_abort(self._aborted)
         if self._params is None:
             self._params = actual
-            self._request.aggregation_reason = None if actual else "not_kept"
+            self._request.aggregation_reason = None if actual or self._aborted else "not_kept"
             if actual and self._obstacle:
                 self._backend.metrics.counter("sequential_dispatches").labels(self._obstacle.value).inc()
             return steps.DecodeReady(), None
@@ -99,6 +105,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         return None
 
     async def decode(self) -> Ending:
+        if self._aborted:
+            return self._report_abort(self._aborted)
         await self.reserve()  # An aggregated attempt starts here.
         if move := self._run.position.move:
             await self._fetch_moving_kv(move)
@@ -285,6 +293,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._claim.name(params)
         if self._claim.has_ended:
             return params
+        if not params and find_abort(self._call.path, answer, is_stream=False) is not None:
+            self._aborted = await self._build_aborted(self._prefill)
+            if self._call.path != HIDES_ABORTS:  # An abort says nothing about the instance's speed or its connector.
+                return params
         self._feedback.note_prefill(answer)
         self._monitors[self._prefill].keeping.note_prefill(is_kept=bool(params))
         self._backend.overlap.note_response(self._prefill, params, self._route)
@@ -294,6 +306,31 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             if self._request.misses:
                 self._request.misses.note_prefill(answer, usage)
         return params
+
+    async def _explain_empty_stream(self) -> bytes | None:
+        """Add the finish reason that vLLM 0.32 leaves out if it aborts a stream before its first token."""
+        if await self._monitors[self._decode].has_aborted_since(self._num_aborted):
+            return await self._build_aborted(self._decode)
+        return None
+
+    async def _build_aborted(self, name: str) -> bytes | None:
+        """Return the response to a request that an instance has aborted before its first token, as in a pause.
+
+        Return None if the request goes on instead: its API or its resumed stream cannot show the abort, or a shutdown caused it.
+        """
+        call = self._call
+        id_ = next(iter(call.names.ids), call.names.stem[:-1] or self._run.id)
+        output = None if self._is_resumed else build_aborted(call.path, call.body, id_, self._request.model, int(time.time()))
+        if output is None or await self._monitors[name].is_stopping(call.headers):
+            return None
+        return output
+
+    def _report_abort(self, output: bytes) -> Ending:
+        request = self._request
+        request.status = 200
+        request.is_stream = is_set(self._call.body, "stream")
+        request.headers = {"content-type": "text/event-stream; charset=utf-8" if request.is_stream else "application/json"}
+        return steps.Decoded(last=True, has_token=False), output
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None

@@ -126,13 +126,16 @@ class VllmBackend(ProxyBackend[Monitor]):
             await monitor.refresh_fingerprint()
         if self.history is not None:
             self.prefixes.update(monitor)
-        for source, num_suspensions in monitor.handoffs.take_failing().items():
-            if source not in self.monitors:
+        failing_sources = monitor.handoffs.take_failing()
+        failed_models = monitor.handoffs.failed_models
+        for source, num_suspensions in failing_sources.items():
+            sender = self.monitors.get(source)
+            if sender is None or await sender.was_just_paused() or await monitor.was_just_paused():
                 continue
-            failing = Pair(self.monitors[source].instance, monitor.instance)
+            failing = Pair(sender.instance, monitor.instance)
             hint = "The decode instance's log names the cause."
             error = PeerUnavailableError("all recent hand-offs failed", where=Where(Stage.HANDOFF, str(failing)), hint=hint)
-            if (models := monitor.handoffs.failed_models[source]).issubset(monitor.adapters):
+            if (models := failed_models[source]).issubset(monitor.adapters):
                 for adapter in models:
                     self._evidence.report_failure(failing, recast(error, RolloutError), adapter)
                 continue

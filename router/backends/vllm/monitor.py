@@ -44,7 +44,7 @@ from kvferry.router.backends.vllm.step_reports import StepReports
 from kvferry.router.backends.vllm.warm_up import WarmUp, has_warm_peer
 from kvferry.router.backends.vllm.weight_reports import WeightReports, compute_report_time
 from kvferry.router.estimates.batch import BatchReport
-from kvferry.router.fleet.blame import HungError, StoppingError, recast
+from kvferry.router.fleet.blame import HungError, LongPauseError, PausedError, StoppingError, recast
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.fleet.instances import VLLM
@@ -58,6 +58,8 @@ __all__ = ["Monitor"]
 _CHECK_SECONDS = 5.0
 _CANARY_SECONDS = 2.0
 _PAUSE_CHECK_SECONDS = 0.5
+# The hand-offs that a pause has ended show in the decode instance's metrics up to this long after the resume.
+_PAUSE_EFFECT_SECONDS = 5.0
 _FINGERPRINT_REFRESH_SECONDS = 5.0
 _REFRESH_SECONDS = 30.0
 _REFRESH_POLL_SECONDS = 0.05
@@ -133,6 +135,7 @@ class Monitor(ProxyMonitor):
         self._next_scrape = -math.inf
         self._can_pause = True
         self._is_paused = False
+        self._paused_at = -math.inf  # When it was last known to be paused.
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
         self._max_batch_per_rank = math.inf
@@ -170,6 +173,18 @@ class Monitor(ProxyMonitor):
 
     def note_return(self) -> None:
         self._pending_since = max(self._pending_since, self._clock.now())
+
+    def note_pause(self) -> None:
+        self._can_pause = True
+        self._is_paused = True
+        self._paused_at = self._clock.now()
+        super().note_pause()
+
+    async def was_just_paused(self) -> bool:
+        """Return whether a current or recent pause explains why hand-offs from or to the instance have failed."""
+        if self._can_pause:
+            await self._check_paused()
+        return self._is_paused or self._clock.now() - self._paused_at < _PAUSE_EFFECT_SECONDS
 
     def note_done(self, request: object) -> None:
         self._requests.discard(request)
@@ -220,9 +235,13 @@ class Monitor(ProxyMonitor):
             return False
         try:
             async with running_timeout(_CANARY_SECONDS):
-                if self._can_pause and _PAUSED.search((await self.client.fetch("/is_paused"))[1]):
+                if self._can_pause and (found := _PAUSED.search((await self.client.fetch("/is_paused"))[1])):
+                    if found[1] == b"true":
+                        self.note_pause()
                     return False
                 return not await self._run_canary(headers)
+        except PausedError:
+            return False
         except (TimeoutError, PeerUnavailableError):
             return True
 
@@ -402,8 +421,9 @@ class Monitor(ProxyMonitor):
         where = Where(peer=self.client.name)
         is_stalled = self._count_pending_seconds() >= self._stall_seconds
         if self._is_paused:
-            if is_stalled or not self.instance.role.decodes:  # Moving a decode request discards the tokens generated so far.
-                self._report_stall(self.client.name, PeerUnavailableError("the vLLM engine is paused", where=where))
+            if self._registry.get_load(self.client.name):
+                kind = LongPauseError if is_stalled else PausedError
+                self._report_stall(self.client.name, kind("the vLLM engine is paused", where=where))
             return
         # Without metrics, a canary that is queued behind a long prefill would look like a hang.
         if self._progress and is_stalled:
@@ -559,6 +579,8 @@ class Monitor(ProxyMonitor):
             was_paused = self._is_paused
             self._is_paused = bool(found and found[1] == b"true")
             self._can_pause = bool(found)
+            if was_paused or self._is_paused:
+                self._paused_at = self._clock.now()
             if was_paused and not self._is_paused:
                 self._note_progress()
         self._registry.set_paused(self.client.name, is_paused=self._is_paused)

@@ -41,6 +41,8 @@ def build_aborted(path: str, request: Mapping[str, Any], id_: str, model: str, c
         output = {"token_ids": []}
     else:
         return None
+    if is_set(request, "return_token_ids"):
+        output["token_ids"] = []
     choices = [{"index": index, **output, "logprobs": None, "finish_reason": "abort"} for index in range(num_samples)]
     if not is_stream:
         return write({**identity, "choices": choices, "usage": _USAGE})
