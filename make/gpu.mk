@@ -4,7 +4,7 @@ CUDA_VENV := .venv-cuda
 CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
 CUDA_PYTEST := LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed
 
-.PHONY: test-cuda test-cuda-sglang test-gpu require-gpus bench-gpu bench-steps bench-drain bench-audit bench-audit-steps bench-descriptors
+.PHONY: test-cuda test-cuda-sglang test-gpu require-gpus bench-gpu bench-steps bench-drain bench-pause bench-audit bench-audit-steps bench-descriptors
 
 test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and vLLM, over a stand-in driver; needs no GPU
 	$(CUDA_PYTEST) tests/system/cuda $(ARGS)
@@ -59,6 +59,9 @@ bench-steps: setup-vllm ## compare the CPU time of a decode step with kvferry an
 
 bench-drain: setup-vllm ## measure how long a real vLLM with long streams takes to drain
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_drain $(ARGS)
+
+bench-pause: setup-vllm ## compare how long a real vLLM pair and one plain engine take to pause
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_pause $(ARGS)
 
 bench-audit-steps: setup $(CUDA_STANDIN) ## measure how long an audit of 100k tokens at TP8 delays an engine step; needs no GPU
 	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' $(CUDA_VENV)/bin/python -m tests.system.cuda.bench_audit $(ARGS)

@@ -26,6 +26,7 @@ from tests.fakes.planted_misses import Chat, calling, write_text
 from tests.support.daemons import all_free, eventually
 from tests.vllm.support.checks.exact_routing import check_stored_prefixes
 from tests.vllm.support.checks.first_tokens import check_first_tokens
+from tests.vllm.support.checks.pauses import check_request_at_paused_decode
 from tests.vllm.support.fleet import Server, edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
 from tests.vllm.support.installed import PYTHON
 
@@ -382,6 +383,15 @@ async def test_tenants_share_no_cache(fleet, way):
     before = await fleet.prefill.read_counter("prefix_cache_hits")
     assert await cached_tokens("globex") == cold
     assert await fleet.prefill.read_counter("prefix_cache_hits") == before
+
+
+async def test_prefill_instance_pauses_while_its_kv_is_queued_at_a_paused_instance(fleet):
+    await check_request_at_paused_decode(fleet.old, *fleet.pair)
+
+    async def is_resumed():
+        return "paused" not in ((await fleet.router.http.get("/ready")).json()["why"] or "")
+
+    await eventually(is_resumed, "the router uses both instances", 30)
 
 
 async def test_instances_share_kv_again_once_both_have_fetched_the_weights_that_a_trainer_published(fleet):

@@ -22,7 +22,7 @@ from tests.support.outcomes import count_failures
 from tests.support.tiny_models import EOS, VOCAB_SIZE, tiny_llama
 from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.support.engines import POOL_BYTES
-from tests.vllm.support.fleet import edited_copy, make_prompts
+from tests.vllm.support.fleet import edited_copy, holds_blocks, make_prompts
 from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.servers import fetched, get_pid, minimal_config, ready, serving
 from tests.vllm.support.verifying import verify_fleet
@@ -237,8 +237,8 @@ async def test_client_disconnect_at_any_stage_leaks_no_kv_blocks_and_is_no_failu
     async def assert_free():
         for url in (*fleet.prefill, *fleet.decode):
 
-            async def is_free(url=url):  # vLLM refuses to reset its cache while it holds a block.
-                return (await fleet.http.post(f"{url}/reset_prefix_cache")).json()["success"]
+            async def is_free(url=url):
+                return not await holds_blocks(fleet.http, url)
 
             await eventually(is_free, "all blocks are free", 2)
 

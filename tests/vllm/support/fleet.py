@@ -79,6 +79,12 @@ def make_adapter(checkpoint, directory, seed):
     return merged
 
 
+async def holds_blocks(http, url=""):
+    """Return whether an instance's metrics show allocated KV blocks."""
+    metrics = (await http.get(f"{url}/metrics")).text
+    return any(map(float, re.findall(r"\nvllm:kv_cache_usage_perc\{.*\} (\S+)", metrics)))
+
+
 @dataclass
 class Server:
     """An OpenAI endpoint: the router, or a vLLM with its log and sidecar."""
@@ -114,7 +120,11 @@ class Server:
         await self.post("/collective_rpc", method=method, kwargs=kwargs)
 
     async def reset_prefix_cache(self, query=""):
-        async def is_reset():  # vLLM refuses until the blocks of the last hand-off are released
+        """Wait until no block is held, which a reset would enforce by ending hand-offs, and then reset the cache."""
+
+        async def is_reset():
+            if "reset_running_requests" not in query and await holds_blocks(self.http):
+                return False
             return (await self.post(f"/reset_prefix_cache{query}")).json()["success"]
 
         await eventually(is_reset, "reset", 30)
