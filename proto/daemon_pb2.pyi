@@ -740,11 +740,14 @@ class ReserveValuesRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
+    KEPT_SECONDS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     """As in ReserveRequest."""
     retention_seconds: _builtins.float
     key_salt: _builtins.str
+    kept_seconds: _builtins.float
+    """If this is positive and all values are whole in memory, the sidecar may retain them for this long, and answer -4 for each."""
     @_builtins.property
     def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -760,10 +763,11 @@ class ReserveValuesRequest(_message.Message):
         namespace: _builtins.str = ...,
         retention_seconds: _builtins.float = ...,
         key_salt: _builtins.str = ...,
+        kept_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "key_salt", b"key_salt", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "sizes", b"sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads", "kept_seconds", b"kept_seconds", "key_salt", b"key_salt", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
