@@ -33,6 +33,7 @@ NUM_SHARDS = 20
 MOST_SEEDS = 500
 TRIED_FIRST = {
     "fifo_expiry": 51,
+    "lease_too_short": 13,
     "source_freed_while_read": 56,
     "blocks_for_who_let_go": 50,
     "epoch_not_compared": 14,
