@@ -24,6 +24,7 @@ from kvferry.errors import KvferryError
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.node_metrics import NodeMetrics
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.mirrors.faults import is_loss
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.features import PROBE_HEADERS, Observation, list_features_off
 from kvferry.router.fleet.instances import VLLM
@@ -153,6 +154,12 @@ class FeatureTracker:
 def list_feature_warnings(records: Iterable[Record]) -> list[str]:
     """Return a sentence for each reason for which features are unexpectedly off."""
     return _describe((record.instance.label, each) for record in records for each in record.features_off)
+
+
+def is_degrading(warning: str) -> bool:
+    """Return whether a result of :func:`list_feature_warnings` costs clients their hand-offs or cache hits."""
+    subject = warning.partition(", because ")[0]
+    return is_loss(warning) or OptionalFeature.WEIGHT_IDENTITY in subject.rpartition(" without ")[2].split(", ")
 
 
 async def export_feature_metrics(records: Sequence[Record], metrics: NodeMetrics) -> None:

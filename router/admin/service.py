@@ -35,7 +35,7 @@ from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
 from kvferry.router.admin.directory_health import list_directory_warnings
 from kvferry.router.admin.duty_log import DutyLog
 from kvferry.router.admin.events import EventLog
-from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
+from kvferry.router.admin.features import FeatureTracker, is_degrading, list_feature_warnings
 from kvferry.router.admin.findings import Findings
 from kvferry.router.admin.health import HealthTracker, describe_rejected_key
 from kvferry.router.admin.hit_warnings import HistoryWatch, describe_lost_hits, list_lookup_warnings
@@ -59,7 +59,6 @@ from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
 from kvferry.router.audit.sampling import ContinuousAudit, choose_rate
 from kvferry.router.backends.combined import CombinedBackend
-from kvferry.router.backends.proxy.mirrors.faults import is_loss
 from kvferry.router.misses.causes import Cause
 from kvferry.router.shared.state import DAY
 from kvferry.security import get_credentials, list_warnings
@@ -403,7 +402,7 @@ class AdminService:
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures
         features_off = list_feature_warnings(self._registry.records.values())
-        features = [each for each in features_off if not is_loss(each)]
+        features = [each for each in features_off if not is_degrading(each)]
         notices = (*self.withdrawer.list_warnings(), *self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
         described = await overview.describe_members(members)
         response = overview.describe_cluster(
@@ -418,7 +417,7 @@ class AdminService:
             shared=self._shared,
         )
         response.warnings.extend(self.traffic.list_warnings())
-        response.warnings.extend(map(describe_lost_hits, filter(is_loss, features_off)))
+        response.warnings.extend(map(describe_lost_hits, filter(is_degrading, features_off)))
         response.warnings.extend(list_lookup_warnings(self._indexes))
         response.warnings.extend(map(describe_lost_hits, list_directory_warnings(self._registry.nodes())))
         for history in self._histories:

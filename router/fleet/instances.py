@@ -63,7 +63,7 @@ class KvFormat:
         if here and there and here.layout.tp_size != there.layout.tp_size:
             return self._with_format(here)._compare(other._with_format(there), what)
         if self.fingerprint and other.fingerprint and (found := find_handoff_differences(self.fingerprint, other.fingerprint)):
-            hint = "Give both the same model files, weight updates and weight version."
+            hint = "Give both the same model files, --load-format, weight updates and weight version."
             why, hint = self._explain(other, found, suggest_fix(found, hint))
             return FingerprintMismatchError(what, why=why, hint=hint)
         found = differences(self.layout, other.layout) if self.layout and other.layout else []

@@ -15,4 +15,4 @@ MOVE = "kvferry_move"
 
 The scheduler may refuse such a request for lack of room, because it is still running on the other instance.
 """
-NAME_THE_WEIGHTS = "Pass the same new weight_version with each weight update, and --weight-version without safetensors files."
+NAME_THE_WEIGHTS = "Pass the same new weight_version with each weight update, and --weight-version without checkpoint files."

@@ -68,6 +68,15 @@ async def test_disabled_features_are_listed_with_their_reason_and_only_unexpecte
             assert any(server.url in warning for warning in ready["warnings"]) == bool(faults), case
 
 
+async def test_unidentified_weights_affect_clients_unlike_other_missing_features():
+    unidentified = FeatureOff("weight_identity", "set weight_version")
+    async with vllm_cluster(prefill=[{}], decode=[{"off": [UNFIT, unidentified]}]) as router:
+        await router.until(lambda body: len(body["warnings"]) >= 2)
+        warnings = (await router.http.post("/admin/api/GetCluster", json={})).json()["warnings"]
+        [felt] = [each["message"] for each in warnings if each.get("affectsClients")]
+        assert felt.endswith("without weight_identity, because set weight_version")
+
+
 async def test_disabled_features_are_refreshed_at_once_when_an_engine_restarts_with_other_settings(monkeypatch):
     monkeypatch.setattr(features, "_POLL_SECONDS", 3600)
     monkeypatch.setattr(features, "_FAULT_POLL_SECONDS", 3600)

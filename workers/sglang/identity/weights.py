@@ -13,13 +13,16 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
+from kvferry.keys import Fingerprint
 from kvferry.workers import hub
+from kvferry.workers.loaded_files import RANK_PATTERN, find_pickles, find_rank_files, hash_pickles
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime
-from kvferry.workers.sglang.compat.runtime import get_model, get_serving
+from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
 
@@ -58,6 +61,12 @@ class Identity:
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
                 base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))
+                self._stale_version = None
+        # Weights from other files keep the config's fingerprint if the operator has named them, so that they match all others
+        # of that name.
+        if self._stale_version == str(get_serving().weight_version):
+            with suppress(ModelFilesError, OSError):
+                base = _hash_other_files(self.model_dir, settings, dtype)
                 self._stale_version = None
         scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
         quantization = ", ".join(filter(None, (base.quantization, model.quantization, scales)))
@@ -149,6 +158,35 @@ def describe_draft() -> str:
 
 def _find_directory(path: str, revision: str | None) -> Path:
     return Path(path) if Path(path).is_dir() else hub.cached(path, revision, ("config.json",)) or Path(path)
+
+
+def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> Fingerprint:
+    """Return the fingerprint of a checkpoint that has other files, or another loader, than ``_FILE_FORMATS`` cover.
+
+    Raises:
+        ModelFilesError: The loader's weights need not be those of the files in ``directory``.
+    """
+    model = get_model()
+    load_format = model.load_format
+    config = hash_checkpoint(settings, dtype, [])
+    # These quantizations bring their own loader, whatever the format.
+    has_own_loader = (model.quantization or "").startswith(("modelopt", "auto-round"))
+    shards: list[Path] = []
+    if load_format == "sharded_state" and not has_own_loader:
+        options = model.model_loader_extra_config or {}
+        options = json.loads(options) if isinstance(options, str) else options
+        ranks = [{"rank": rank} for rank in range(get_parallel().pp_size * get_parallel().tp_size)]
+        shards = find_rank_files(directory, options.get("pattern", RANK_PATTERN), ranks)
+    elif load_format == "mistral":
+        shards = sorted(directory.glob("consolidated*.safetensors"))
+    elif pickles := find_pickles(directory, load_format):
+        return replace(config, revision=hash_pickles(config.revision, pickles))
+    elif load_format in (*_FILE_FORMATS, "instanttensor", "layered"):
+        has_index = (directory / "model.safetensors.index.json").is_file()
+        shards = weight_files(directory) if has_index else sorted(directory.glob("*.safetensors"))
+    if not shards:
+        raise ModelFilesError(f"--load-format {load_format} loads no checkpoint files from {directory}")
+    return hash_checkpoint(settings, dtype, shards)
 
 
 def _hash_draft(path: str, revision: str | None) -> str:

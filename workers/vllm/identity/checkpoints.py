@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from kvferry.common.redact import redact
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
 from kvferry.workers import hub
+from kvferry.workers.loaded_files import RANK_PATTERN, find_pickles, find_rank_files, hash_pickles
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown
 
@@ -25,6 +27,9 @@ _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mi
 # Also treat --load-format model_share as reading safetensors files, which it does if there is no running peer to copy the weights
 # from. ``copies.py`` identifies weights that do come from a peer.
 _FILE_FORMATS |= {"model_share"}
+# These formats read each rank's own files, which hold its parameters as vLLM has fused and divided them.
+_RANK_FORMATS = frozenset({"runai_streamer_sharded", "sharded_state"})
+_STAGE_PATTERN = "model-pp-{pp_rank}-tp-{tp_rank}-part-{part}.safetensors"
 _MISTRAL_CONFIG = "params.json"
 
 OBJECT_SCHEMES = ("s3://", "gs://", "az://")
@@ -43,15 +48,20 @@ def model_directory(name: str, revision: str | None) -> Path:
     return found
 
 
-def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
-    """Return the weight files of the model whose configuration is in ``directory``. Raises ModelFilesError if there are none.
+def _list_places(directory: Path, download_dir: str | None) -> list[Path]:
+    """Return where the weight files of the model whose configuration is in ``directory`` may be.
 
     vLLM's ``--download-dir`` is searched first. It is a second Hugging Face cache, which has the weights of the same snapshot.
     """
     places = [directory]
     if download_dir and directory.parent.name == "snapshots":
         places.insert(0, Path(download_dir, *directory.parts[-3:]).expanduser())
-    for place in places:
+    return places
+
+
+def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
+    """Return the weight files of the model whose configuration is in ``directory``. Raises ModelFilesError if there are none."""
+    for place in _list_places(directory, download_dir):
         with suppress(ModelFilesError):
             if all(shard.is_file() for shard in weight_files(place)):
                 return weight_files(place)
@@ -138,6 +148,11 @@ class Checkpoints:
             self.tensor_names = checkpoint.tensor_names
             self._loaded[checkpoint.revision] = checkpoint
             self.initial = self._check_loader() or WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
+        if self.initial.origin is Origin.UNKNOWN:
+            try:
+                self.initial = self._identify_other_files() or self.initial
+            except (ModelFilesError, OSError) as error:
+                self.initial = unknown(str(error))
 
     def identify_reload(self, started_ns: int) -> WeightIdentity | None:
         """Return the weight identity after ``reload_weights``, which equals that of an engine started on the same files.
@@ -160,11 +175,41 @@ class Checkpoints:
             return None
         return WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
 
+    def _identify_other_files(self) -> WeightIdentity | None:
+        """Return the identity of weights from the files of single ranks or from pickles, or None if vLLM has read neither."""
+        model = self._engine.model_config
+        load = self._engine.load_config
+        if load.load_format in _RANK_FORMATS:
+            return WeightIdentity(Origin.CHECKPOINT, self._hash_rank_files())
+        if model.model_weights:
+            return None
+        for place in _list_places(self.directory, load.download_dir):
+            if files := find_pickles(place, load.load_format):
+                return WeightIdentity(Origin.CHECKPOINT, hash_pickles(self.config.revision, files))
+        return None
+
+    def _hash_rank_files(self) -> str:
+        """Hash the files of all ranks, so that every rank has the same identity."""
+        model = self._engine.model_config
+        load = self._engine.load_config
+        num_stages = self._engine.parallel_config.pipeline_parallel_size
+        tp_size = self._engine.parallel_config.tensor_parallel_size
+        pattern = (load.model_loader_extra_config or {}).get("pattern") or (RANK_PATTERN if num_stages == 1 else _STAGE_PATTERN)
+        if self._is_streamed():
+            if "/" in pattern or not pattern.endswith(".safetensors"):
+                raise ModelFilesError(f"the object store's listing does not cover the files {pattern}")
+            return hash_values(self.config.revision, hash_object_listing(model.model_weights), pattern, num_stages, tp_size)
+        directory = Path(model.model_weights) if model.model_weights else self.directory
+        place = next((each for each in _list_places(directory, load.download_dir) if each.is_dir()), directory)
+        ranks = [{"pp_rank": stage, "tp_rank": rank, "rank": rank} for stage, rank in product(range(num_stages), range(tp_size))]
+        files = find_rank_files(place, pattern, ranks)
+        return hash_checkpoint(_read_config(self.directory, load.download_dir), model.dtype, files).revision
+
     def _check_loader(self) -> WeightIdentity | None:
         """Return an unknown identity if vLLM takes its weights from somewhere other than the model directory."""
         load_format = self._engine.load_config.load_format
         if load_format not in _FILE_FORMATS:
-            return unknown(f"--load-format {load_format} does not load the model's safetensors files")
+            return unknown(f"--load-format {load_format} does not load the model's checkpoint files")
         if self._engine.model_config.model_weights and not self._is_streamed():
             return unknown("the weights are not loaded from the model directory")
         return None

@@ -54,6 +54,46 @@ def test_mistral_format_checkpoint_is_identified_by_content(tmp_path):
     assert identify(write(tmp_path, {"model.safetensors": weights(2)})) == fingerprint(tmp_path, "float16").revision
 
 
+def identify_with(directory, load_format, *, tp_size=1, pp_size=1, **options):
+    engine = engine_config(model=str(directory))
+    vars(engine.load_config).update(load_format=load_format, model_loader_extra_config=options)
+    vars(engine.parallel_config).update(tensor_parallel_size=tp_size, pipeline_parallel_size=pp_size)
+    return Checkpoints(engine).initial
+
+
+@pytest.mark.parametrize(
+    ("names", "options"),
+    [
+        ("model-rank-{}-part-0.safetensors", {"tp_size": 2}),
+        ("model-pp-{}-tp-0-part-0.safetensors", {"pp_size": 2}),
+        ("tp{}/0.weights", {"tp_size": 2, "pattern": "tp{tp_rank}/{part}.weights"}),
+    ],
+)
+def test_sharded_state_is_identified_by_the_files_of_all_ranks_alone(tmp_path, names, options):
+    for name in ("tp0", "tp1"):
+        (tmp_path / name).mkdir()
+
+    def identify_after(files):
+        return identify_with(write(tmp_path, files), "sharded_state", **options)
+
+    assert identify_after({"config.json": b"{}", names.format(0): weights(1)}).origin is Origin.UNKNOWN
+    first = identify_after({names.format(1): weights(2)})
+    assert first.origin is Origin.CHECKPOINT
+    assert identify_after({"model.safetensors": weights(3)}) == first != identify_after({names.format(1): weights(4)})
+
+
+def test_pickles_identify_the_weights_only_if_vllm_loads_them(tmp_path):
+    first = identify_with(write(tmp_path, {"config.json": b"{}", "pytorch_model.bin": b"1"}), "auto")
+    assert first.origin is Origin.CHECKPOINT
+    assert (
+        identify_with(write(tmp_path, {"optimizer.bin": b"2", "model.pt": b"1"}), "hf") == first == identify_with(tmp_path, "pt")
+    )
+    assert identify_with(write(tmp_path, {"pytorch_model.bin": b"2"}), "auto") != first
+    for load_format in ("dummy", "ipc_cache", "modelexpress", "npcache", "safetensors", "tensorizer"):
+        assert identify_with(tmp_path, load_format).origin is Origin.UNKNOWN
+    assert identify(write(tmp_path, {"model.safetensors": weights(1)})) == fingerprint(tmp_path, "float16").revision
+
+
 @pytest.mark.slow
 def test_checkpoint_in_an_object_store_is_identified_by_content(tmp_path, monkeypatch, request):
     from moto.server import ThreadedMotoServer

@@ -1,0 +1,61 @@
+"""Finds and hashes the weight files that vLLM's and SGLang's loaders read in place of a Hugging Face safetensors checkpoint.
+
+The digests enter stored keys, so their derivation must not change.
+"""
+
+from __future__ import annotations
+
+import string
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+import xxhash
+
+from kvferry.common.protocol.digest import hash_values
+from kvferry.errors import ModelFilesError
+
+RANK_PATTERN = "model-rank-{rank}-part-{part}.safetensors"
+"""How both engines name the files of ``--load-format sharded_state`` by default."""
+
+# The suffixes of the pickles that each --load-format reads, in the order in which it looks for them.
+_PICKLE_SUFFIXES = {"auto": ("bin", "pt"), "hf": ("bin", "pt"), "pt": ("pt",)}
+_TRAINING_STATE = ("training_args.bin", "optimizer.bin", "optimizer.pt", "scheduler.pt", "scaler.pt")
+_CHUNK_BYTES = 1 << 22
+
+
+def find_rank_files(directory: Path, pattern: str, ranks: Iterable[Mapping[str, int]]) -> list[Path]:
+    """Return the files that ``--load-format sharded_state`` reads, rank by rank. Each of ``ranks`` fills in ``pattern``.
+
+    Raises:
+        ModelFilesError: A rank has no files on this host.
+    """
+    files = []
+    for fields in ranks:
+        wanted = string.Formatter().vformat(pattern, (), {**fields, "part": "*"})
+        found = [] if Path(wanted).is_absolute() else sorted(directory.glob(wanted))
+        if not found:
+            raise ModelFilesError(f"{directory} has no files {wanted}")
+        files += found
+    return files
+
+
+def find_pickles(directory: Path, load_format: str) -> list[Path]:
+    """Return the PyTorch files that ``load_format`` reads from ``directory``. There are none if it reads safetensors."""
+    if load_format != "pt" and any(directory.glob("*.safetensors*")):
+        return []
+    for suffix in _PICKLE_SUFFIXES.get(load_format, ()):
+        if files := sorted(directory.glob(f"*.{suffix}")):
+            return [each for each in files if not each.name.endswith(_TRAINING_STATE)]
+    return []
+
+
+def hash_pickles(config_revision: str, files: Sequence[Path]) -> str:
+    """Return the revision of a checkpoint in PyTorch's format. It reads every byte, as only unpickling could find the tensors."""
+    digests = []
+    for path in files:
+        state = xxhash.xxh3_128()
+        with path.open("rb") as file:
+            while chunk := file.read(_CHUNK_BYTES):
+                state.update(chunk)
+        digests.append(state.hexdigest())
+    return hash_values(config_revision, digests)
