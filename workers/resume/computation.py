@@ -56,6 +56,8 @@ def find_request_difference(earlier: Computation, own: Computation, max_output_t
     """
     if own.prompt != earlier.prompt:
         return Difference.PROMPT
+    if earlier.processor and own.processor != earlier.processor:
+        return Difference.PROMPT
     if is_prefill:
         return None
     if max_output_tokens < earlier.max_tokens:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from kvferry.common.protocol.digest import Field, with_field
+from kvferry.common.protocol.digest import CHECKS_PROCESSOR, Field, with_field, without_processor
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.common.protocol.withdrawals import extend_weights
@@ -37,6 +37,7 @@ from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request,
 from kvferry.workers.vllm.extras import start_split_points
 from kvferry.workers.vllm.handoff.params import Renewals, Source, source_of
 from kvferry.workers.vllm.handoff.prefills import PrefillPlanner
+from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.metadata import Load, SidecarStatus, StepPlan
@@ -92,6 +93,7 @@ class SchedulerSide:
         has_checksums: bool = False,
     ) -> None:
         self.weights = EngineWeights()
+        self.stale_embeddings: StaleEmbeddings | None = None  # This is set if the model takes media and its weights can change.
         self.meter = PromptMeter()
         # Tracks where prompts are divided between the prefill and decode instances (split prefill). It is created for the first
         # request whose kv_transfer_params allow that with may_share.
@@ -363,6 +365,9 @@ class SchedulerSide:
         load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
         digest = self._compute_digest(record, transferred - self._groups.num_held_back)
         num_cached = load.there * self._groups.block_tokens
+        is_unchecked = bool(self._media.identify_processor(request)) and not request.kv_transfer_params.get(CHECKS_PROCESSOR)
+        if is_unchecked:
+            digest = without_processor(digest)
         adapter = get_adapter(request)
         ends = self._groups.find_ends(transferred)
         planned = Load(
@@ -381,6 +386,9 @@ class SchedulerSide:
             num_tokens=tokens,
         )
         self._loads.append(planned)
+        # A prefill instance before 0.8 may have processed the media differently, so its KV serves this request alone.
+        if is_unchecked:
+            _isolate(record)
         if num_provisional := self._groups.count_provisional():
             record.num_final = end - num_provisional
         if in_step:
@@ -482,7 +490,10 @@ class SchedulerSide:
         # Store the output's KV for aborted requests too, because the API server aborts a request when it finds a stop string.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
-        return self._prefill_planner.finish_request(record, blocks, engine=self._engine, may_share=self._may_share)
+        is_kept, params = self._prefill_planner.finish_request(record, blocks, engine=self._engine, may_share=self._may_share)
+        if params and self._media.has_processor:
+            params[CHECKS_PROCESSOR] = True
+        return is_kept, params
 
     def release_sent(self, requests: Iterable[str]) -> None:
         """Forget the requests whose hand-offs have ended, and release the blocks that the connector kept allocated for them."""
@@ -532,6 +543,8 @@ class SchedulerSide:
 
     def _admit(self, record: Record) -> None:
         """Start looking up a new request's prompt in the KV store. Only KV computed with the current model weights can match."""
+        if not self._avoid_stale_embeddings(record):
+            _isolate(record)
         weights = self._get_weight_salt(record)
         record.is_admitted = True
         if weights is None:
@@ -541,6 +554,10 @@ class SchedulerSide:
             # Hash the prompt for its hand-off now and cache the result, so that the hashing overlaps with the store lookup.
             if record.prefill is not None:
                 record.hash_tokens(record.request.num_prompt_tokens + len(record.prefill.uncomputed))
+
+    def _avoid_stale_embeddings(self, record: Record) -> bool:
+        """Keep a request from using the media embeddings of earlier weights. Return False if it is too late for that."""
+        return self.stale_embeddings is None or self.stale_embeddings.avoid(record.request)
 
     def _get_weight_salt(self, record: Record) -> str | None:
         weights = self.weights.identity.salt
@@ -553,19 +570,19 @@ class SchedulerSide:
         """
         digest = record.hash_tokens(num_tokens)
         digest = with_field(digest, Field.WEIGHTS, self._get_weight_salt(record))
+        digest = with_field(digest, Field.PROCESSOR, self._media.identify_processor(record.request))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _isolate_stale_kv(self) -> None:
         """Purge vLLM's prefix cache after a weight update or a withdrawal, so that its KV is not shared under the new keys."""
         self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
+        if self.stale_embeddings is not None:
+            self.stale_embeddings.note_change()
         for record in self._records.unfinished.values():
-            if record.request.num_computed_tokens or is_loading(record.request):
-                record.is_stale = True
-                # This request keeps its KV from the old weights, so all blocks that it computes from now on are tainted too. A
-                # random cache salt keeps other requests from hitting them in the prefix cache.
-                record.request.cache_salt = uuid.uuid4().hex
-                rehash_blocks(record.request)
+            # A request that keeps KV or embeddings from the old weights taints all blocks that it computes from now on.
+            if record.request.num_computed_tokens or is_loading(record.request) or not self._avoid_stale_embeddings(record):
+                _isolate(record)
 
     def _read_source(self, request: Request) -> Source | None:
         """Return the prefill instance that a new request's ``kv_transfer_params`` name, or None if there is no usable one."""
@@ -597,13 +614,20 @@ class SchedulerSide:
                 prefill.is_cut = True
 
 
+def _isolate(record: Record) -> None:
+    """Keep a request's KV out of hand-offs and the store. A random cache salt also hides it in the prefix cache."""
+    record.is_stale = True
+    record.request.cache_salt = uuid.uuid4().hex
+    rehash_blocks(record.request)
+
+
 def _report_identity(identity: WeightIdentity) -> None:
     if identity.salt is None:
         report_off(
             OptionalFeature.WEIGHT_IDENTITY,
             f"the weights cannot be identified: {identity.value}. "
             "Hand-offs and the KV store are suspended and prompts are recomputed. "
-            "Load a complete set of weights, or name them with weight_version or the worker RPC kvferry_set_weight_version.",
+            'Load a complete set of weights, or set the same "weight_version" in kv_connector_extra_config on all instances.',
         )
     else:
         report_on(OptionalFeature.WEIGHT_IDENTITY)

@@ -2,6 +2,9 @@
 
 It consists of 16-byte fields in the order of :class:`Field`. A field of zeros means "nothing special", and trailing fields of
 zeros are omitted. A text prompt on checkpoint weights therefore has the token field alone, which is all that release 0.1 sends.
+
+Releases before 0.8 ignore the processor field in a prefill instance's digest, but refuse it in a decode instance's. A decode
+instance therefore sends it only if its ``kv_transfer_params`` have :data:`CHECKS_PROCESSOR`, and only then is it compared.
 """
 
 from __future__ import annotations
@@ -11,6 +14,8 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 __all__ = ["Field", "Mismatch", "find_mismatch", "hash_values", "with_field"]
+
+CHECKS_PROCESSOR = "checks_processor"
 
 _FIELD_BYTES = 16
 _DEFAULT = bytes(_FIELD_BYTES)
@@ -24,6 +29,7 @@ class Field(IntEnum):
     WEIGHTS = 1
     MEDIA = 2
     ADAPTER = 3
+    PROCESSOR = 4
 
 
 _MAX_BYTES = len(Field) * _FIELD_BYTES
@@ -41,6 +47,7 @@ _EXPLANATIONS = {
     Field.WEIGHTS: ("weights", "This is expected during a weight update. If it persists, see the engines' logs."),
     Field.MEDIA: ("media or prompt embeddings", "Give all engines the same --model and multimodal settings."),
     Field.ADAPTER: ("LoRA weights", "Load the adapter from files with the same content on all engines."),
+    Field.PROCESSOR: ("media processors", "Start all engines on the same processor files and version of transformers."),
 }
 
 
@@ -58,6 +65,11 @@ def with_field(digest: bytes, field: Field, value: str | None) -> bytes:
     return digest[:start].ljust(start, b"\0") + content + digest[start + _FIELD_BYTES :]
 
 
+def without_processor(digest: bytes) -> bytes:
+    """Return ``digest`` as a prefill instance before 0.8 accepts it."""
+    return digest[: Field.PROCESSOR * _FIELD_BYTES]
+
+
 def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
     """Return why KV computed for the digest ``prefill`` does not fit a request with the digest ``decode``, or None if it fits."""
     if prefill == decode and len(decode) <= _MAX_BYTES and _UNKNOWN not in decode:
@@ -66,6 +78,8 @@ def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
     for field, (subject, hint) in _EXPLANATIONS.items():
         ours = _read(prefill, field)
         theirs = _read(decode, field)
+        if field is Field.PROCESSOR and theirs == _DEFAULT:
+            continue
         if _UNKNOWN in (ours, theirs):
             return Mismatch(f"the {'prefill' if ours == _UNKNOWN else 'decode'} instance cannot identify its {subject}", hint)
         if ours != theirs:

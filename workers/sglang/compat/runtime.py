@@ -16,6 +16,7 @@ from sglang.srt.runtime_context import get_model, get_parallel, get_server_args,
 from kvferry.common.protocol.formats import NO_DRAFTER
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.media import identify_processor
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.features import require_core
 from kvferry.workers.sglang.features.places import Place
@@ -159,6 +160,8 @@ def observe_requests(callback: Callable[[Any, Any], None]) -> None:
 
 
 def _notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req: Any) -> None:
+    if req.multimodal_inputs is not None:
+        req.kvferry_processor = identify_processor(scheduler)
     if req.lora_id is None:
         callback(req, None)
     else:

@@ -106,9 +106,19 @@ RUNTIME = (
             "runtime_context:": "get_model get_parallel get_server_args get_serving",
             "configs.model_config:ModelConfig.": "from_server_args dtype",
             "arg_groups.fields.model:Model.": "model_path revision json_model_override_args load_format "
-            "quantization quantization_param_path kv_cache_dtype",
+            "model_loader_extra_config quantization quantization_param_path kv_cache_dtype",
             "arg_groups.fields.serving:Serving.": "weight_version host port",
             _OPTIONS: "enable_fp32_lm_head mamba_ssm_dtype",
+        },
+    ),
+    *list_names(
+        "to identify the media processor",
+        {
+            "runtime_context:": "get_mm",
+            "arg_groups.fields.mm:Mm.": "mm_process_config",
+            SCHEDULER: "processor",
+            TOKENIZER: "processor",
+            REQUEST: "multimodal_inputs",
         },
     ),
     *list_names(

@@ -15,6 +15,7 @@ __all__ = ["Note", "pack_metadata", "unpack_metadata"]
 # wording, so it must not change.
 _EXPLANATIONS = {
     "adapter": ("LoRA adapters", "Load the same adapter under this name on all instances."),
+    "processor": ("media processors", "Start all instances on the same processor files and --mm-process-config."),
     "tokens": ("token IDs", "Chat templates may insert the date: give all instances the same time zone and template."),
     "withdrawals": ("withdrawals of KV", "Routers update both within seconds, unless one of them is withdrawn."),
 }

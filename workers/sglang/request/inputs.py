@@ -88,7 +88,7 @@ def label_request(request: Any, lora_manager: Any, withdrawal_salt: str | None =
 
 
 def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
-    """Return the hashes of a request's tokens and LoRA adapter, which the two sides of a hand-off compare.
+    """Return the hashes of a request's tokens, LoRA adapter and media processor, which the two sides of a hand-off compare.
 
     If the request already has output, as after a preemption, the tokens include it. ``num_tokens`` limits the hash to that many
     leading tokens, for a transfer between decode instances.
@@ -97,6 +97,8 @@ def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
     digests = {"adapter": adapter.digest if adapter else ""}
     if (salt := getattr(request, "kvferry_withdrawal_salt", None)) is not None:
         digests["withdrawals"] = salt
+    if processor := getattr(request, "kvferry_processor", ""):
+        digests["processor"] = processor
     # Hash the tokens only for text prompts, because the token IDs of media placeholders can differ between instances.
     if request.multimodal_inputs is None:
         tokens = pack_prompt(request.origin_input_ids)

@@ -118,7 +118,12 @@ class RequestCheck:
     @cached_property
     def _resolved(self) -> Computation:
         settings = self._settings.describe(self._path, self._body, self._params, self._media)
-        return Computation(prompt=digest_prompt(self._prompt), sampling=describe_sampling(self._params), settings=settings)
+        return Computation(
+            prompt=digest_prompt(self._prompt),
+            sampling=describe_sampling(self._params),
+            settings=settings,
+            processor=self._settings.identify_processor(self._media),
+        )
 
     def _list_params(self) -> dict[str, object]:
         stream = self._stream

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.workers.sglang.compat.media import identify_processor
 from kvferry.workers.sglang.features.needs import WATERMARK_OPTIONS
 
 # These patterns detect tool definitions and media URLs in a request's JSON body without parsing it. The text of a chat message
@@ -115,6 +116,10 @@ class Settings:
             downloads = media.mm_items if _MEDIA_URL.search(body) else ()
             settings["media"] = hash_values(self._media_options, [item.identity for item in downloads])
         return {name: value for name, value in settings.items() if value}
+
+    def identify_processor(self, media: Any) -> str:
+        """Return the digest of the processor of a request's ``media``, or "" if it has none."""
+        return "" if media is None else identify_processor(self._manager)
 
     def _read(self, name: str) -> str:
         """Return an SGLang server option as text, which is empty if it is off."""

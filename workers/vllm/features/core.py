@@ -103,7 +103,7 @@ _CONFIGURATION = (
         {
             "vllm.envs:": "VLLM_SERVER_DEV_MODE",
             "vllm.config:": "VllmConfig.weight_transfer_config ParallelConfig.worker_extension_cls "
-            "ModelConfig.enable_sleep_mode LoadConfig.load_format",
+            "ModelConfig.enable_sleep_mode LoadConfig.load_format LoadConfig.model_loader_extra_config",
         },
     ),
     *declare_needs(
@@ -169,9 +169,14 @@ _SCHEDULER = (
             "vllm.config:LoRAConfig.": "enable_tower_connector_lora lora_dtype target_modules",
             "vllm.multimodal.inputs:MultiModalFeatureSpec.": "data identifier mm_position modality",
             "vllm.multimodal.inputs:": "PlaceholderRange.offset PlaceholderRange.length MultiModalKwargsItem.get_data",
-            names.MODEL_CONFIG: "multimodal_config",
+            names.MODEL_CONFIG: "multimodal_config supports_multimodal_inputs",
+            "vllm.multimodal:": "MULTIMODAL_REGISTRY",
+            "vllm.multimodal.registry:": "MultiModalRegistry.get_processing_info",
+            "vllm.multimodal.processing.context:": "BaseProcessingInfo.get_hf_processor",
+            "vllm.v1.core.sched.scheduler:Scheduler.": "encoder_cache_manager",
+            "vllm.v1.core.encoder_cache_manager:EncoderCacheManager.": "cached get_cached_input_ids",
             "vllm.config:MultiModalConfig.": "media_io_kwargs mm_encoder_attn_dtype mm_processor_cache_gb mm_processor_kwargs "
-            "video_pruning_method video_pruning_rate",
+            "mm_device_do_normalize mm_encoder_fp8_scale_path video_pruning_method video_pruning_rate",
         },
     ),
     *declare_needs(

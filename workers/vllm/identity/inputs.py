@@ -14,6 +14,7 @@ import torch
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers import hub
 from kvferry.workers.vllm.compat.runtime import watch_adapter_loads
+from kvferry.workers.vllm.identity.processor import ProcessorIdentity
 from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = ["AdapterFiles", "Adapters", "MediaHasher"]
@@ -22,21 +23,37 @@ __all__ = ["AdapterFiles", "Adapters", "MediaHasher"]
 _SETTINGS = ("media_io_kwargs", "mm_processor_kwargs", "mm_encoder_attn_dtype", "video_pruning_rate", "video_pruning_method")
 _CONTENT_HASH = re.compile(r"[0-9a-f]{64}$")
 
+RENAMED_PREFIX = "kvferry-again:"
+"""Marks the ID of a media item that vLLM must encode again. It can occur several times, and is no part of the item's identity."""
+_RENAMINGS = re.compile(f"^({RENAMED_PREFIX})+")
+
 
 class MediaHasher:
     """Hashes a request's media and prompt embeddings, so that KV is reused only for the same inputs.
 
-    ``engine`` is the ``VllmConfig``.
+    ``engine`` is the ``VllmConfig``. vLLM's IDs of media items cover only the client's files, and not how they are processed.
     """
 
     def __init__(self, engine: Any = None) -> None:
         config = engine and engine.model_config.multimodal_config
         self._settings = json.dumps([getattr(config, name, None) for name in _SETTINGS], sort_keys=True, default=repr)
+        self._processor = ProcessorIdentity(engine.model_config) if config else None
         # With the processor cache and prefix caching both off, vLLM numbers media items per request instead of hashing their
         # content.
         self._ids_are_counters = bool(
             config and not config.mm_processor_cache_gb and not engine.cache_config.enable_prefix_caching
         )
+
+    @property
+    def has_processor(self) -> bool:
+        return self._processor is not None
+
+    def identify_processor(self, request: Any) -> str:
+        """Return the digest of the processor of a request's media, or "" if it has none.
+
+        It is not a part of :meth:`identify`, whose result must equal that of releases before 0.8.
+        """
+        return self._processor.digest if self._processor and request.mm_features else ""
 
     def identify(self, request: Any) -> str | None:
         """Return a digest of the request's media and embeddings: empty if it has none, None if they cannot be identified."""
@@ -54,9 +71,14 @@ class MediaHasher:
         """
         if (items := self._list_items(request, outlives_engine=True)) is None:
             return None
+        settings = self._settings
+        if items and self._processor:
+            if not self._processor.is_certain():
+                return None
+            settings += self._processor.digest
         found: dict[int, list[object]] = {}
         for item in items:
-            found.setdefault(max(0, item[1] - lookahead) // block_tokens, [self._settings]).append(item)
+            found.setdefault(max(0, item[1] - lookahead) // block_tokens, [settings]).append(item)
         for start in range(0, 0 if request.prompt_embeds is None else len(request.prompt_embeds), block_tokens):
             span = slice(start, start + block_tokens + lookahead)
             mask = request.prompt_is_token_ids or ()
@@ -74,7 +96,7 @@ class MediaHasher:
             is_hash = not self._ids_are_counters and (not outlives_engine or _CONTENT_HASH.search(feature.identifier))
             if not is_hash and feature.data is None:
                 return None
-            content = feature.identifier if is_hash else _hash_tensors(feature.data.get_data())
+            content = _RENAMINGS.sub("", feature.identifier) if is_hash else _hash_tensors(feature.data.get_data())
             items.append((feature.modality, feature.mm_position.offset, feature.mm_position.length, content))
         return items
 

@@ -8,6 +8,7 @@ from kvferry.workers.vllm.compat.runtime import require_on_stack, watch_prefix_c
 from kvferry.workers.vllm.compat.weight_status import serve_weight_status
 from kvferry.workers.vllm.features import Place
 from kvferry.workers.vllm.features.hooks import WorkerHooks
+from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
 from kvferry.workers.vllm.roles.scheduler import SchedulerContext
@@ -22,6 +23,8 @@ def watch_engine_core(context: SchedulerContext) -> None:
     """
     watch_weight_rpcs(context.side.weights.request_check)
     watch_prefix_cache_resets(context.block_pool, context.side.reset_prefix_cache)
+    if context.setup.vllm_config.model_config.multimodal_config:
+        context.side.stale_embeddings = StaleEmbeddings(require_on_stack("Scheduler"))
 
 
 def serve_status(context: SchedulerContext) -> None:

@@ -95,6 +95,7 @@ class RequestCheck:
             max_tokens=min(params.max_tokens, self._count_room(request)),
             sampling=read_sampling(params),
             settings={name: value for name, value in settings.items() if value},
+            processor=self._media.identify_processor(request),
         )
 
     def find_difference(self, request: Any, earlier: Computation, own: Computation, *, is_prefill: bool) -> str | None:

@@ -35,6 +35,11 @@ def test_cache_keys_of_requests_without_a_lora_adapter_are_unchanged():
     assert [label(key).extra_key for key in (None, "", "mine")] == [None, "", "mine"]
 
 
+def test_handoffs_compare_the_media_processor_only_for_prompts_with_media():
+    assert describe_inputs(label(multimodal_inputs=object(), kvferry_processor="p")).digests["processor"] == "p"
+    assert "processor" not in describe_inputs(label()).digests
+
+
 def test_adapter_key_depends_on_content_and_not_on_id():
     key = label(loaded=Loaded()).extra_key
     assert (

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from kvferry.common.protocol.digest import Field, find_mismatch, with_field
+from kvferry.common.protocol.digest import Field, find_mismatch, with_field, without_processor
 from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
-from kvferry.workers.vllm.identity.inputs import MediaHasher
+from kvferry.workers.vllm.identity.inputs import RENAMED_PREFIX, MediaHasher
 from kvferry.workers.vllm.identity.watcher import WeightWatcher, tensor_checksum
 from kvferry.workers.vllm.identity.weights import (
     EngineWeights,
@@ -46,7 +46,15 @@ def test_prompt_digests_match_only_if_weights_media_and_adapter_are_known_and_eq
 
 
 def test_prompt_digest_with_a_field_from_a_newer_release_is_refused():
-    assert "does not know" in find_mismatch(PLAIN, PLAIN + bytes(48) + b"x" * 16).why
+    assert "does not know" in find_mismatch(PLAIN, PLAIN + bytes(64) + b"x" * 16).why
+
+
+def test_media_processors_are_compared_if_the_decode_instance_sends_its_own():
+    media = with_field(PLAIN, Field.MEDIA, "image")
+    old, new = (with_field(media, Field.PROCESSOR, value) for value in ("old", "new"))
+    assert "different media processors" in find_mismatch(old, new).why
+    assert find_mismatch(old, media) is None
+    assert find_mismatch(media, without_processor(new)) is None
 
 
 def after(start, *updates, parameters=(), patched=False):
@@ -130,8 +138,26 @@ def image_request(identifier, pixel):
     return SimpleNamespace(mm_features=[image], prompt_embeds=None, prompt_is_token_ids=None)
 
 
-def test_images_are_identified_by_content():
-    engine = engine_config(multimodal_config=SimpleNamespace(mm_processor_cache_gb=0))
+def test_store_keys_of_media_follow_the_processor_files_from_the_start_of_the_engine(tmp_path):
+    engine = engine_config(model=str(tmp_path), multimodal_config=SimpleNamespace(mm_processor_cache_gb=1))
+    request = image_request("c" * 64, 1)
+    (tmp_path / "preprocessor_config.json").write_text('{"image_mean": 0}')
+    running = MediaHasher(engine)
+    old = running.list_by_block(request, 16)
+    assert old == MediaHasher(engine).list_by_block(image_request(2 * RENAMED_PREFIX + "c" * 64, 1), 16)
+    (tmp_path / "preprocessor_config.json").write_text('{"image_mean": 1}')
+    restarted = MediaHasher(engine)
+    assert restarted.list_by_block(request, 16) not in (old, None)
+    assert running.list_by_block(request, 16) is None
+    assert running.identify_processor(request) != restarted.identify_processor(request)
+    assert running.identify(request) == restarted.identify(request)  # Earlier releases compare this.
+    request.mm_features = []
+    assert running.list_by_block(request, 16) == {}
+    assert running.identify_processor(request) == ""
+
+
+def test_images_are_identified_by_content(tmp_path):
+    engine = engine_config(model=str(tmp_path), multimodal_config=SimpleNamespace(mm_processor_cache_gb=0))
     identify = MediaHasher(engine).identify
     assert identify(image_request("cat", 1)) == identify(image_request("cat", 1)) != identify(image_request("dog", 2))
     engine.cache_config.enable_prefix_caching = False  # vLLM then numbers the images

@@ -1,0 +1,130 @@
+"""On real vLLM, the KV of an image is reused only under the processor and the weights that computed it."""
+
+import base64
+import contextlib
+import io
+import json
+
+import httpx
+import numpy as np
+import pytest
+from PIL import Image
+
+from tests.support import released
+from tests.support.daemons import Daemon, directory_server
+from tests.vllm.store.test_stored_models import start, wait_until_listed
+from tests.vllm.support.deployment import Deployment, Instance, hits
+from tests.vllm.support.engines import POOL_BYTES
+from tests.vllm.support.fleet import edited_copy, make_prompts
+from tests.vllm.support.installed import PYTHON
+from tests.vllm.support.models import tiny_blip2
+from tests.vllm.support.servers import minimal_config, ready, serving
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
+
+FLAGS = "--chat-template-content-format=string"
+SEEDS = range(4)
+
+
+@pytest.fixture
+async def deployment(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("media")
+    async with contextlib.AsyncExitStack() as stack:
+        started = Deployment(folder, stack)
+        started.directory = await stack.enter_async_context(directory_server(folder / "directory.sock", knows_blocks=True))
+        yield started
+
+
+async def chat(instance, seed, **fields):
+    image = io.BytesIO()
+    Image.fromarray(np.random.default_rng(seed).integers(256, size=(32, 32, 3), dtype=np.uint8)).save(image, "PNG")
+    url = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
+    content = [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": "What is in this picture? " * 6}]
+    fields = {"model": "tiny", "max_tokens": 8, "temperature": 0, "ignore_eos": True, "return_token_ids": True, **fields}
+    return (await instance.post("/v1/chat/completions", messages=[{"role": "user", "content": content}], **fields)).json()
+
+
+async def describe(instance, seeds, **fields):
+    return [(await chat(instance, seed, **fields))["choices"][0]["token_ids"] for seed in seeds]
+
+
+async def prefill(instance, seed):
+    return (await chat(instance, seed, max_tokens=1, kv_transfer_params={"do_remote_decode": True}))["kv_transfer_params"]
+
+
+def correct_image_mean(model):
+    path = model / "processor_config.json"
+    config = json.loads(path.read_text())
+    config["image_processor"]["image_mean"] = [2.0, -1.0, 0.0]
+    path.write_text(json.dumps(config))
+
+
+async def test_kv_of_images_is_not_reused_after_the_processor_has_changed(deployment, tmp_path):
+    model = tiny_blip2(tmp_path)
+    first, second = await start(deployment, model, first=FLAGS, second=FLAGS)
+    texts = make_prompts("processor", 1)
+    old = await describe(first, SEEDS)
+    await first.generate(texts)
+    await wait_until_listed(first)
+
+    correct_image_mean(model)
+    second = await deployment.restart(second, model, FLAGS)
+    new = await describe(second, SEEDS)
+    assert new == await describe(second, SEEDS, cache_salt="computed") != old
+    async with hits(second, 192):
+        await second.generate(texts)
+
+    computed = await describe(second, [10, 11], cache_salt="computed")
+    async with second.counts(received=0):
+        assert await describe(second, [10], kv_transfer_params=await prefill(first, 10)) == computed[:1]
+    # A prefill instance before 0.8 does not compare processors. Its KV serves that one request, and is not cached.
+    params = await prefill(first, 11)
+    del params["checks_processor"]
+    async with second.counts(received=1):
+        assert await describe(second, [11], kv_transfer_params=params) != computed[1:]
+    assert await describe(second, [11]) == computed[1:]
+
+    await wait_until_listed(second)
+    first = await deployment.restart(first, model, FLAGS)
+    assert await describe(first, SEEDS) == new
+    assert await first.read_counter("external_prefix_cache_hits") >= 64 * len(SEEDS)
+    async with second.counts(received=1):
+        await describe(second, [12], kv_transfer_params=await prefill(first, 12))
+
+
+async def test_release_0_7_hands_off_images_in_both_directions(deployment, tmp_path):
+    model = tiny_blip2(tmp_path / "model")
+    checkout = released.check_out(tmp_path / "released", "97bb76ba")
+    sidecar = Daemon("released", deployment.folder, deployment.target, pool_bytes=POOL_BYTES, within=checkout)
+    deployment.stack.push_async_callback(sidecar.close)
+    log = deployment.folder / "released.serve.log"
+    server = serving(model, log, minimal_config(sidecar), FLAGS, within=checkout, forks=False)
+    http = httpx.AsyncClient(base_url=await deployment.stack.enter_async_context(server), timeout=120, trust_env=False)
+    earlier = Instance(await deployment.stack.enter_async_context(http), log)
+    [current] = await start(deployment, model, first=FLAGS)
+    await ready([earlier.url])
+    await sidecar.ready(deployment.directory)
+    for seed, (source, target) in enumerate([(earlier, current), (current, earlier)]):
+        params = await prefill(source, seed)
+        assert ("checks_processor" in params) == (source is current)
+        async with target.counts(received=1, lost=0):
+            assert await describe(target, [seed], kv_transfer_params=params) == await describe(source, [seed])
+
+
+async def test_image_is_encoded_again_after_an_update_that_keeps_the_caches(deployment, tmp_path):
+    model = tiny_blip2(tmp_path / "old")
+    with edited_copy(model, tmp_path / "new") as tensors:
+        tensors["language_projection.weight"].neg_()
+    [instance] = await start(deployment, model, first=FLAGS)
+    old = await describe(instance, SEEDS)
+    await instance.post("/pause?mode=keep&clear_cache=false")
+    await instance.reload(tmp_path / "new", reset=False)
+    await instance.post("/resume")
+    new = await describe(instance, SEEDS)
+    await instance.post("/reset_encoder_cache")
+    assert new == await describe(instance, SEEDS, cache_salt="computed") != old
