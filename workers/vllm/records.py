@@ -73,6 +73,7 @@ class Record:
         is_stale: Whether the request has held KV from before a weight update.
         has_failed_load: Whether its KV load has just failed. It then skips one step, so that waiting requests that already hold
             blocks can start first.
+        early_source: Its source, if it was sent before its prefill had finished, until it has declined that KV again.
         is_preempted: Whether a pause has ended its hand-off.
         is_counted: Whether this instance or the prefill instance has counted the prompt in the metric of where KV came from.
         num_cached: The tokens that vLLM's prefix cache had when vLLM last asked the connector how many more it can load.
@@ -101,6 +102,7 @@ class Record:
     token_digest: tuple[int, bytes] | None = None
     num_final: int | None = None
     wait: Wait = field(default_factory=Wait)
+    early_source: Source | None = None
     is_preempted: bool = False
 
     @property

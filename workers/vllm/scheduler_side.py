@@ -207,6 +207,7 @@ class SchedulerSide:
             # copied them from another prompt's response.
             if record.source.early:
                 drop_checksums(request)
+                record.early_source = record.source
         if self._hands_off:
             first_sample = self._records.unfinished.get(first_id) or self._records.kept.get(first_id)
             self._prefill_planner.add_request(record, first_sample, num_outputs)
@@ -328,6 +329,10 @@ class SchedulerSide:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
         record = self._records.unfinished[request.request_id]
         record.num_earlier_outputs = request.num_output_tokens
+        # The prefill may have been queued during a weight update, in which its sidecar forgets that the KV was declined.
+        if record.early_source is not None and (record.wait.is_recomputing or record.is_preempted):
+            self._declined.append(record.early_source)
+            record.early_source = None
         num_reserved = 0
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens

@@ -20,7 +20,8 @@ def finish_transfers(core: Any, scheduler: Any, has_transfers: Callable[[], bool
     previous = scheduler.pause_state
     scheduler.set_pause_state(type(previous).PAUSED_ALL)
     try:
-        while has_transfers() and time.monotonic() < deadline:
+        # With a connector, vLLM may free a preempted request's blocks only after the step in flight.
+        while (has_transfers() or (core.batch_queue and scheduler.defer_block_free)) and time.monotonic() < deadline:
             core._process_engine_step()
     finally:
         scheduler.set_pause_state(previous)

@@ -22,8 +22,9 @@ PAUSES = Feature(
                 *declare_needs(
                     "to end transfers during a pause",
                     {
-                        names.SCHEDULER: "pause_state set_pause_state has_requests running connector",
+                        names.SCHEDULER: "pause_state set_pause_state has_requests running connector defer_block_free",
                         "vllm.v1.core.sched.interface:": "PauseState.PAUSED_ALL",
+                        names.CORE: "batch_queue",
                         names.CORE_PROCESS: "_process_engine_step",
                     },
                 ),
