@@ -17,7 +17,8 @@ from kvferry.router.request.outputs import OutputProgress, OutputQueue
 from kvferry.router.request.position import Position
 from kvferry.router.request.request_failures import RequestFailures, locate_error
 from kvferry.router.request.steps import Part
-from kvferry.router.scheduling.recalls import may_be_queued
+from kvferry.router.scheduling.flight import Flight
+from kvferry.router.scheduling.recalls import may_be_queued, surely_waits
 
 # A stream fails after this many seconds without output if its instance is also reported down. A stream that still produces output
 # is left to finish.
@@ -73,8 +74,8 @@ class StallHandler:
             has_begun = self._machine.is_mid_stream or not (flight and may_be_queued(flight))
             if has_begun and not isinstance(error, LongPauseError):  # A trainer expects the engine to keep or finish it.
                 return None
-            # Its other instance would keep blocks for it, so it waits in the router even if it has nowhere else to go.
-            if not has_begun and flight and flight.holds_prefill:
+            # Its hand-off would hold blocks or be lost, so it waits in the router even if it has no alternative.
+            if not has_begun and flight and _awaits_handoff(flight):
                 return steps.Failed(part, error)
         streaming_from = position.pair.decode if position.pair and self._machine.is_mid_stream else None
         if streaming_from and is_down and part is Part.DECODE:
@@ -108,3 +109,7 @@ class StallHandler:
     def _may_fail_over(self, part: Part) -> bool:
         has_failovers_left = self._machine.num_failovers < self._rules.max_failovers
         return part is Part.DECODE and has_failovers_left and not self._request.find_failover_obstacle()
+
+
+def _awaits_handoff(flight: Flight) -> bool:
+    return flight.holds_prefill or (not flight.pair.is_aggregated and surely_waits(flight))

@@ -87,10 +87,10 @@ class Recalls:
         flights = [each for each in reversed(known) if each.host is source and may_be_queued(each)]
         flights.sort(key=_estimate_queued_at, reverse=True)
         flights.sort(key=lambda each: each.demand.model not in source.batch.waiting_adapters)
-        flights.sort(key=lambda each: not _surely_waits(each))
+        flights.sort(key=lambda each: not surely_waits(each))
         # A decode request is usually sent during its prefill, and then counts as waiting too.
         num_early = sum(each.demand.num_samples for each in known if each.host is not source and _is_prefilling(each, now))
-        num_sure = sum(each.num_sequences for each in flights if _surely_waits(each))
+        num_sure = sum(each.num_sequences for each in flights if surely_waits(each))
         num_left = max(source.batch.num_waiting - num_early, min(source.batch.num_waiting, num_sure))
         prompts = [each for each in flights if not each.is_prefilled]
         if source.batch.predict_delay(now):  # An engine counts no arrivals during a step, such as one that compiles kernels.
@@ -99,7 +99,7 @@ class Recalls:
         waiting = []
         for flight in flights:
             # The waiting requests may be unknown ones behind the earliest prompt, which is then being computed.
-            may_run = waits_for_prompt and flight in prompts[-1:] and not _surely_waits(flight)
+            may_run = waits_for_prompt and flight in prompts[-1:] and not surely_waits(flight)
             num_unknown = source.backlog.num_foreign if may_run else 0
             if num_left >= num_unknown + flight.num_sequences:
                 waiting.append(flight)
@@ -174,7 +174,7 @@ def _may_stall_engines(flight: Flight, now: float) -> bool:
     return origin.batch.worked_at <= flight.times[Progress.DISPATCHED] or flight.host.batch.predict_delay(now) > 0
 
 
-def _surely_waits(flight: Flight) -> bool:
+def surely_waits(flight: Flight) -> bool:
     """A prefilled stream would have sent a token if it ran."""
     return (flight.demand.streams and flight.is_prefilled) or flight.attempt_id in flight.host.batch.waiting_attempts
 

@@ -66,16 +66,19 @@ async def test_refusals_of_a_paused_instance_use_no_retries_and_blame_no_one(sid
         assert (await router.ask()).json()["kvferry"]["prefill"] == router.prefill[0].url
 
 
-async def test_request_leaves_its_only_pair_while_the_prefill_instance_is_paused():
-    async with vllm_cluster([{"paused": False, "hold": asyncio.Event()}], [{"paused": False}]) as router:
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+async def test_queued_stream_leaves_its_only_pair_during_a_pause(side):
+    async with vllm_cluster([{"paused": False}], [{"paused": False}]) as router:
         [prefill], [decode] = router.prefill, router.decode
-        waiting = asyncio.create_task(router.ask())
-        await eventually(lambda: prefill.running, "the request has arrived")
+        [server] = getattr(router, side)
+        server.hold = asyncio.Event()
+        waiting = asyncio.create_task(router.ask(stream=True))
+        await eventually(lambda: server.running, "the request has arrived")
         prefill.paused = decode.paused = True
-        await eventually(lambda: not prefill.running, "the request waits in the router")
-        prefill.hold.set()
+        await eventually(lambda: not server.running, "the request waits in the router")
+        server.hold.set()
         prefill.paused = decode.paused = False
-        assert (await waiting).json()["text"] == ANSWER
+        assert " ".join(event["text"] for event in stream_events(await waiting) if "text" in event) == ANSWER
 
 
 @pytest.mark.parametrize("stream", [False, True])
