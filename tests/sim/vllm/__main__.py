@@ -22,7 +22,7 @@ _ENVIRONMENT = {"PYTHONHASHSEED": "0", "VLLM_LOGGING_LEVEL": "ERROR", "VLLM_NO_U
 if not _ENVIRONMENT.items() <= os.environ.items():
     os.execve(sys.executable, sys.orig_argv, os.environ | _ENVIRONMENT)  # noqa: S606
 
-from tests.sim.vllm import early_scenarios, lookahead_scenarios, lost_names  # noqa: E402, F401 - two only add to SCENARIOS
+from tests.sim.vllm import early_scenarios, lookahead_scenarios, lost_names, pause_scenarios  # noqa: E402, F401 - for SCENARIOS
 from tests.sim.vllm.audits import runs as audited_runs  # noqa: E402
 from tests.sim.vllm.plan import FAMILIES, draw_plan  # noqa: E402
 from tests.sim.vllm.planted import EXPOSED_BY, PLANTED, plant  # noqa: E402

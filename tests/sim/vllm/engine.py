@@ -20,6 +20,8 @@ from tests.sim.vllm.plan import MAX_UNITS
 from tests.sim.vllm.worker import Executor
 
 _PEER_TURN_SECONDS = 0.02
+_STEP_IN_CALL_SECONDS = 0.01
+_MAX_TURN_SECONDS = 1.0
 
 
 class _Core(EngineCoreProc):
@@ -29,6 +31,7 @@ class _Core(EngineCoreProc):
         self.input_queue = queue.Queue()
         self.output_queue = queue.SimpleQueue()
         self._deferred_inputs = deque()
+        self.is_in_call = False
         self.engines_running = self.reject_new_requests = self.process_input_queue_block = False
         self.shutdown_state = EngineShutdownState.RUNNING
         EngineCore.__init__(self, config, Executor, collect_stats=False)
@@ -36,12 +39,20 @@ class _Core(EngineCoreProc):
     def _initialize_kv_caches(self, config):
         return config.simulated_engine.kv_cache.scheduled
 
-    def _finish_pause(self, *arguments):
-        self.queues_at_pause = list(self.scheduler.waiting), list(self.scheduler.kv_holding_waiting)
-        super()._finish_pause(*arguments)
+    def _process_engine_step(self):
+        if self.is_in_call:  # Time passes only between the world's turns, unless a call steps the engine itself.
+            self.vllm_config.simulated_engine.world.loop.run_until(bool, _STEP_IN_CALL_SECONDS)
+        return super()._process_engine_step()
 
     def _handle_client_request(self, kind, request):
-        return request() if kind is None else super()._handle_client_request(kind, request)
+        if kind is not None:
+            super()._handle_client_request(kind, request)
+            return
+        self.is_in_call = True
+        try:
+            request()
+        finally:
+            self.is_in_call = False
 
 
 class Engine:
@@ -49,6 +60,7 @@ class Engine:
 
     Attributes:
         outdated: The requests that held KV when the weights changed.
+        present_at_update: All requests that it had then.
         first_starts: The number of tokens that each request had before its first step.
         last_kernels: When the latest step of each request ends on the device.
         last_starts: When each request was last started or resumed.
@@ -56,6 +68,7 @@ class Engine:
         adopted: The requests that had a token before their first step, with the engine's weights at that time.
         has_padded_prefill: Whether vLLM has scheduled draft tokens with the last token of a prompt to hand off.
         next_turn: When it runs its next step, if it has work.
+        blocked_until: The end of its latest long turn, during which the world may have stepped no other engine.
     """
 
     def __init__(self, world, spec, unit_tokens):
@@ -71,6 +84,7 @@ class Engine:
         self.config = build_config(spec, world.plan, unit_tokens, self.kv_cache)
         self.config.simulated_engine = self
         self.outdated = set()
+        self.present_at_update = set()
         self.failed_loads = set()
         self.first_starts = {}
         self.num_starts = Counter()
@@ -81,6 +95,7 @@ class Engine:
         self.has_padded_prefill = False
         self.last_kernels = {}
         self.next_turn = 0.0
+        self.blocked_until = 0.0
         self._idle_seconds = 0.0
         self._listeners = {}
         self.core = self.process.context.copy().run(_Core, self.config)
@@ -117,6 +132,7 @@ class Engine:
 
     def take_turn(self):
         """Run one iteration of the engine core's loop. Steps that compute nothing become rarer, to save time."""
+        started = self.world.loop.time()
         try:
             is_busy = self.process.context.copy().run(self._step)
         except Violation:
@@ -124,6 +140,8 @@ class Engine:
         except Exception as error:
             where = "".join(traceback.format_tb(error.__traceback__)[-3:])
             raise Violation(f"{self.spec.name} dies of {error!r}:\n{where}") from error
+        if self.world.loop.time() - started > _MAX_TURN_SECONDS:
+            self.blocked_until = self.world.loop.time()
         self._idle_seconds = 0.0 if is_busy else min(1.0, max(0.001, 1.6 * self._idle_seconds))
         self.next_turn = self.world.loop.time() + self._idle_seconds * self.device.random.random()
         while not self.core.output_queue.empty():
@@ -190,6 +208,7 @@ class Engine:
         """Call this just before the weights change."""
         self.device.synchronize()
         requests = self.scheduler.requests.items()
+        self.present_at_update |= self.scheduler.requests.keys()
         self.outdated |= {name for name, each in requests if each.num_computed_tokens or "REMOTE" in each.status.name}
 
     def list_leaks(self):

@@ -56,7 +56,7 @@ class Sequence:
     num_tokens: int = 0
     num_final: int = 0  # the tokens whose draft KV is not written again
     forced_token: int | None = None
-    hashes: np.ndarray = field(default_factory=lambda: np.zeros(1024, np.uint32))
+    hashes: np.ndarray = field(default_factory=lambda: np.zeros(2048, np.uint32))
 
     def append(self, tokens):
         state = int(self.hashes[self.num_tokens])

@@ -6,6 +6,9 @@ import torch
 
 from tests.sim.data_net import Violation
 
+# Far less than a lease or a load's time limit. Empty steps are up to a second apart here.
+_MAX_PAUSE_SECONDS = 5.0
+
 
 class Operator:
     """Updates weights only in ways that docs/design/kv-identity.md says are noticed."""
@@ -14,12 +17,13 @@ class Operator:
         self._world = world
         self._version = 1
         self._unnamed = set()  # the engines whose weights were last written directly
+        self._num_pausing = 0
         self._locks = {engine: asyncio.Lock() for engine in world.engines}
 
     async def reset_cache(self, random):
         engine = random.choice(self._world.engines)
         async with self._locks[engine]:
-            await engine.call(engine.core.reset_prefix_cache, random.random() < 0.6, random.random() < 0.3)
+            self._check(engine, await engine.call(engine.core.reset_prefix_cache, random.random() < 0.6, random.random() < 0.3))
 
     async def update_weights(self, random):
         await self._on_engines(random.choice((self._update_running, self._update_paused)), random)
@@ -78,19 +82,30 @@ class Operator:
         await self._follow_up(engine, version, random)
 
     async def _pause(self, engine, mode, function, *arguments):
-        """Return whether it worked. vLLM cannot clear its cache while it keeps a request that has loaded KV.
-
-        It also does not wait for a prompt of one token, which has a block but no computed token after its load.
-        """
+        """Return whether it worked. It must not wait for the other engine, which may be paused too."""
+        world = self._world
+        started = world.loop.time()
+        self._num_pausing += 1
         error = await engine.call(function, *arguments)
-        waiting, holding = engine.core.queues_at_pause
-        has_one_token = mode != "abort" and any(request.num_tokens == 1 for request in waiting)
-        if error is not None and not ((mode == "keep" and holding) or has_one_token):
-            Violation(f"{engine.spec.name} cannot pause: {error!r}")
+        self._num_pausing -= 1
+        self._check(engine, error)
+        last_kernel = max(engine.last_kernels.values(), default=started)
+        seconds = world.loop.time() - max(
+            started, last_kernel, *(each.blocked_until for each in world.engines if each is not engine)
+        )
+        if seconds > _MAX_PAUSE_SECONDS and world.plan.can_end_transfers:
+            Violation(f"{engine.spec.name} is idle for {seconds:.1f} s before its pause in the mode {mode} returns")
         return error is None
 
+    def _check(self, engine, result):
+        if isinstance(result, Exception) and self._world.plan.can_end_transfers:
+            Violation(f"{engine.spec.name} cannot clear its cache: {result!r}")
+
     async def _idle(self, engine, random):
-        await asyncio.sleep(random.choice((0, 0.01, 0.05)))
+        """Stay paused for a moment, or for longer than a lease. Like a trainer, first wait for the other pauses to return."""
+        await asyncio.sleep(random.choice((0, 0.01, 0.05, 0.05, 15.0)))
+        while self._num_pausing:  # noqa: ASYNC110 - time is simulated
+            await asyncio.sleep(0.05)
 
     async def _update(self, engine, version, way):
         """Load new weights, or write them with ``apply_model``, with a function as RPC, or from another process."""

@@ -80,7 +80,8 @@ class Faults:
 
     @property
     def can_fail_handoffs(self):
-        return any((self.failed_copies, self.sidecar_restarts, self.sidecar_freezes, self.weight_updates, self.sleeps))
+        operations = self.cache_resets, self.weight_updates, self.sleeps
+        return any((self.failed_copies, self.sidecar_restarts, self.sidecar_freezes, *operations))
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,13 @@ class Plan:
     faults: Faults
     is_lockstep: bool = False
     features: str = "all"
+
+    @property
+    def can_end_transfers(self):
+        """Whether a pause can end all transfers at once. A sidecar must confirm that, and no other connector may have any."""
+        faults = self.faults
+        has_sidecar_faults = faults.sidecar_restarts or faults.sidecar_stalls or faults.sidecar_freezes
+        return self.has("pauses") and not (has_sidecar_faults or self.sibling)
 
     def has(self, feature):
         return feature not in FeatureSet(ADAPTER, self.features).left_out

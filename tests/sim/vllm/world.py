@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import traceback
 from collections import Counter, deque
 from functools import partial
@@ -24,6 +25,7 @@ from tests.sim.vllm.threads import Loop
 from tests.sim.vllm.turns import run_turn
 
 _MAX_SECONDS = 300.0
+_EXPIRY = re.compile(r"no decode instance requested in time: request=(\S+)")
 _OWN_MODULES = ("kvferry.workers.vllm", "kvferry.workers.features", "kvferry._released.vllm")
 
 
@@ -73,8 +75,16 @@ class World:
             return
         self.log(f"{record.levelname}: {record.getMessage()}")
         self.warnings.append(record.getMessage())
+        if found := _EXPIRY.search(record.getMessage()):
+            self._check_expiry(found[1])
         if record.exc_info or (record.levelno >= logging.ERROR and "until a sidecar serves" not in record.getMessage()):
             Violation(f"logged: {record.getMessage()} {''.join(traceback.format_exception(*record.exc_info or [None]))}")
+
+    def _check_expiry(self, name):
+        """No pause lets a lease expire. Unlike a router, these clients leave a prefill queued during an update."""
+        has_pauses = self.plan.faults.weight_updates or self.plan.faults.sleeps
+        if has_pauses and self.plan.can_end_transfers and not any(name in each.present_at_update for each in self.engines):
+            Violation(f"the lease of {name} expires")
 
     def run(self, script=None):
         """Run random traffic and faults, or else the coroutine function ``script``, which gets the world."""
