@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
 from kvferry.common.protocol.wanted_weights import MAX_VERSION_CHARS
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
@@ -18,7 +16,7 @@ from kvferry.router.admin.control.plane import ControlPlane
 from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
+from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder, choose_fallback
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
@@ -79,18 +77,11 @@ class WeightUpdates:
     ) -> None:
         operation.summary = f"checking the instances of {model}"
         monitors = await backend.weight_updater.read_instances(model)
-        previous = backend.weights.get(model)
         order = await _draft_order(backend, model, request, monitors)
-        backend.weights.put(order)
-        report = partial(setattr, operation, "summary")
-        await backend.weight_updater.apply(order, report)
+        await backend.weight_updater.issue(order, partial(setattr, operation, "summary"))
         _describe_outcome(backend, order, operation)
-        has_reached_any = any(each.weight_name == order.version for each in backend.weights.list_instances(model))
-        if operation.error and order.is_replayable and not has_reached_any:
-            # The weights are probably unusable, so the instances that are still intact go back to work.
-            restored = replace(previous or WeightOrder(model, "", 0), stamp=backend.weights.draw_stamp(model), is_done=False)
-            backend.weights.put(restored)
-            await backend.weight_updater.apply(restored)
+        # If no instance could load the weights, they are probably unusable, so the instances that are intact go back to work.
+        if operation.error and (restored := await backend.weight_updater.roll_back(order)):
             operation.summary = f"no instance has {order.version}, so {restored.version or 'any version'} serves again"
         if self._peers.has_any():  # The caller's next request may reach another router.
             await asyncio.sleep(SPREAD_SECONDS)
@@ -139,6 +130,7 @@ async def _draft_order(
         tolerated=tuple(sorted(serving)) if request.rolling else (),
         # An unfinished update may have left instances paused. Otherwise a trainer that updates them itself also resumes them.
         is_done=not has_source and (previous is None or previous.is_done),
+        fallback=choose_fallback(model, previous, {each.weight_name for each in monitors}) if has_source else None,
     )
 
 

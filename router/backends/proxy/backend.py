@@ -119,7 +119,6 @@ class ProxyBackend(ABC, Generic[M]):
             self.monitors,
             cipher=cluster.cipher,
             clock=cluster.clock,
-            peers=cluster.peers,
             registry=cluster.registry,
             shared=cluster.shared,
         )

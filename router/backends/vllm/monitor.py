@@ -359,8 +359,7 @@ class Monitor(ProxyMonitor):
                 while self._weight_reports.reported_at < requested_at:
                     await asyncio.sleep(_REFRESH_POLL_SECONDS)
                     await self._read_health(())
-                self._can_pause = True
-                await self._check_paused()
+                await self._read_paused()
         except TimeoutError:
             raise PeerUnavailableError("the instance has not reported its weights", where=Where(peer=self.client.name)) from None
         except PeerUnavailableError:
@@ -572,17 +571,23 @@ class Monitor(ProxyMonitor):
         self._registry.ledger.note_progress(self.client.name, since)
 
     async def _check_paused(self) -> None:
-        """Read ``/is_paused``, which exists wherever ``/pause`` does. An engine that is too busy to respond keeps its state."""
-        with contextlib.suppress(TimeoutError, PeerUnavailableError):
+        """Read whether the engine is paused. One that is too busy to respond keeps its state."""
+        try:
             async with running_timeout(_PAUSE_CHECK_SECONDS):
-                found = _PAUSED.search((await self.client.fetch("/is_paused"))[1])
-            was_paused = self._is_paused
-            self._is_paused = bool(found and found[1] == b"true")
-            self._can_pause = bool(found)
-            if was_paused or self._is_paused:
-                self._paused_at = self._clock.now()
-            if was_paused and not self._is_paused:
-                self._note_progress()
+                await self._read_paused()
+        except (TimeoutError, PeerUnavailableError):
+            self._registry.set_paused(self.client.name, is_paused=self._is_paused)
+
+    async def _read_paused(self) -> None:
+        """Read ``/is_paused``, which exists wherever ``/pause`` does."""
+        found = _PAUSED.search((await self.client.fetch("/is_paused"))[1])
+        was_paused = self._is_paused
+        self._is_paused = bool(found and found[1] == b"true")
+        self._can_pause = bool(found)
+        if was_paused or self._is_paused:
+            self._paused_at = self._clock.now()
+        if was_paused and not self._is_paused:
+            self._note_progress()
         self._registry.set_paused(self.client.name, is_paused=self._is_paused)
 
     async def _send_canary(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Mapping
 from typing import Any, Protocol
 
@@ -12,6 +13,10 @@ from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
 from kvferry.router.payloads.bodies import write
 
+MAX_CHECK_SECONDS = 30.0
+"""An engine answers :meth:`WeightCalls.check` between two steps."""
+
+_MAX_CALL_SECONDS = 1800.0  # An API server also responds while its engine hangs.
 _SERVER_ERRORS = tuple(range(500, 600))
 _CHECK_SECONDS = 10.0
 _MAX_MISSED_CHECKS = 3
@@ -42,15 +47,20 @@ async def post(client: Client, path: str, fields: Mapping[str, Any], headers: Ma
     return body
 
 
-async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[None]) -> None:
-    """Wait for a call for as long as the instance's API server responds, because a load or a pause can take any time."""
+async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[None], max_seconds: float = _MAX_CALL_SECONDS) -> None:
+    """Wait for a call while the instance's API server responds, because a load or a pause can take minutes."""
+    where = Where(peer=monitor.client.name)
     task = asyncio.ensure_future(call)
     num_missed = 0
     try:
-        while not (await asyncio.wait([task], timeout=_CHECK_SECONDS))[0]:
+        for _ in range(math.ceil(max_seconds / _CHECK_SECONDS)):
+            if (await asyncio.wait([task], timeout=_CHECK_SECONDS))[0]:
+                break
             num_missed = 0 if await monitor.check_alive(_CHECK_SECONDS) else num_missed + 1
             if num_missed >= _MAX_MISSED_CHECKS and not task.done():
-                raise PeerUnavailableError("the instance has stopped responding", where=Where(peer=monitor.client.name))
+                raise PeerUnavailableError("the instance has stopped responding", where=where)
+        if not task.done():
+            raise PeerUnavailableError(f"the engine has not finished a call in {max_seconds:g} s", where=where)
         task.result()
     finally:
         task.cancel()

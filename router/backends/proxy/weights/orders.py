@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import math
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.wanted_weights import PATH, Copy, Query, Reply
 from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
-from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.plan import WeightOrder, explain_lack
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
@@ -31,13 +33,6 @@ _MAX_MODELS = 1024
 _MAX_FAILURES = 4096
 _COPY_SECONDS = 5.0
 _EXAMINE_SECONDS = 300.0  # That reads a little of each tensor, perhaps from a cold network file system.
-
-
-class Claim(msgspec.Struct, frozen=True):
-    """Says that ``router`` is applying a model's order, and is about to pause ``instances`` or has done so."""
-
-    router: str
-    instances: tuple[str, ...] = ()
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -59,7 +54,6 @@ class WeightOrders:
         *,
         cipher: Cipher,
         clock: Clock,
-        peers: Peers,
         registry: Registry,
         shared: SharedState,
     ) -> None:
@@ -67,14 +61,12 @@ class WeightOrders:
         self._monitors = monitors
         self._cipher = cipher
         self._clock = clock
-        self._peers = peers
         self._registry = registry
         self._shared = shared
+        self._changed_at: dict[str, float] = {}
         self._orders = shared.add_topic(f"{engine}-weights", WeightOrder, _ORDER_SECONDS, _MAX_MODELS)
-        self._claims = shared.add_topic(f"{engine}-weight-claims", Claim, DAY, _MAX_MODELS)
         self._failures = shared.add_topic(f"{engine}-weight-failures", _Failure, DAY, _MAX_FAILURES)
         self._orders.on_receive = self._follow_other_router
-        self._claims.on_receive = self._follow_other_router
 
     def get(self, model: str) -> WeightOrder | None:
         return self._orders.get(model)
@@ -92,28 +84,29 @@ class WeightOrders:
         records = self._registry.records
         return [each for name, each in self._monitors.items() if name in records and model in get_base_models(each)]
 
+    def list_tags(self) -> set[str]:
+        """Return the tags of all instances, including those that have left only recently."""
+        return {each.client.tag for each in self._monitors.values()}
+
     def draw_stamp(self, model: str) -> int:
         """Return the stamp of a new order."""
         previous = self.get(model)
         now = round(self._shared.to_fleet_time(self._clock.now()) * 1e6)
-        return max(now, previous.stamp + 1) if previous else now
+        return max(now, previous.next_stamp) if previous else now
 
     def put(self, order: WeightOrder) -> None:
         """Put an order in force, unless there is a newer one."""
+        previous = self.get(order.model)
         self._orders.put(order.model, order, version=order.revision)
-        self.apply()
+        self._note_change(order.model, previous)
 
-    def get_claim(self, model: str) -> Claim | None:
-        """Return the claim of a router that is running."""
-        claim = self._claims.get(model)
-        return None if claim is None or self._peers.has_stopped(claim.router) else claim
+    def edit(self, model: str, num_edits: int = 1, **changes: Any) -> None:
+        """Change the progress or the lease of the order that is in force. Without changes, this renews the lease."""
+        if order := self.get(model):
+            self.put(replace(order, num_edits=order.num_edits + num_edits, **changes))
 
-    def set_claim(self, model: str, claim: Claim | None) -> None:
-        if claim is None:
-            self._claims.remove(model)
-        else:
-            self._claims.put(model, claim)
-        self.apply()
+    def count_unchanged_seconds(self, model: str) -> float:
+        return self._clock.now() - self._changed_at.get(model, -math.inf)
 
     def get_failure(self, order: WeightOrder, name: str) -> str:
         """Return why the last attempt to apply an order to an instance has failed, or ""."""
@@ -137,14 +130,19 @@ class WeightOrders:
 
     async def check(self, monitor: ProxyMonitor) -> None:
         """Complete a health check, whether or not it has passed."""
+        self.apply_to(monitor)
+        await self.compare(monitor)
+        self.apply_to(monitor)
+        order = self.find(monitor)
+        if order and order.version and not monitor.weight_name:
+            monitor.request_step()  # vLLM identifies weights that were written directly only in a step.
+
+    async def compare(self, monitor: ProxyMonitor) -> None:
+        """Exchange the order with an instance whose copy differed at its last check."""
         order = self.find(monitor)
         if monitor.wanted_revision not in (None, order.revision if order else 0):
             with contextlib.suppress(KvferryError):
                 await self.exchange(monitor)
-            order = self.find(monitor)
-        self.apply_to(monitor)
-        if order and order.version and not monitor.weight_name:
-            monitor.request_step()  # vLLM identifies weights that were written directly only in a step.
 
     async def exchange(self, monitor: ProxyMonitor, checkpoint: str = "") -> Reply:
         """Compare the order with an instance's copy, and have the instance examine ``checkpoint``. Raises KvferryError."""
@@ -180,7 +178,8 @@ class WeightOrders:
             order = msgspec.json.decode(copy.order, type=WeightOrder)
             known = self.get(order.model)
             if order.model in get_base_models(monitor) and (known is None or known.revision < order.revision):
-                self.put(order)
+                self._orders.put(order.model, order, version=order.revision)
+                self._follow_other_router(order.model, known)
 
     def _explain(self, monitor: ProxyMonitor) -> str:
         """Return why an instance must get no requests, or ""."""
@@ -189,17 +188,27 @@ class WeightOrders:
         if order is None:
             may_lack = ANY_MODEL in monitor.instance.models and any(each.version for each in self.list_all())
             return "it has not reported its model, for which a version may be wanted" if may_lack else ""
-        claim = self.get_claim(order.model)
-        if claim and name in claim.instances:
-            return f"the routers are updating it to {order.version!r}"
+        is_held = monitor.client.tag in order.held
         if order.allows(monitor.weight_name):
-            return ""
-        is_paused = self._registry.is_engine_paused(name)
+            return f"the routers are updating it to {order.version!r}" if is_held and not order.is_done else ""
+        is_paused = self._registry.is_engine_paused(name) and not is_held
         return explain_lack(order, monitor.weight_name, self.get_failure(order, name), is_paused=is_paused)
 
-    def _follow_other_router(self, model: str, _: object) -> None:
-        """Another router has changed an order or a claim, so some instances have probably changed too."""
-        for monitor in self.list_instances(model):
-            if monitor.client.name in self._registry.outdated:
-                self._registry.check_soon(monitor.client.name)
+    def _note_change(self, model: str, previous: WeightOrder | None) -> None:
+        self._changed_at[model] = self._clock.now()
+        order = self.get(model)
+        if previous and order and replace(previous, num_edits=order.num_edits, routers=order.routers) == order:
+            return
         self.apply()
+
+    def _follow_other_router(self, model: str, previous: WeightOrder | None) -> None:
+        """Another router has changed an order. The instances that it has released probably have new weights."""
+        self._note_change(model, previous)
+        order = self.get(model)
+        if order is None:
+            return
+        is_same = previous is not None and (previous.stamp, previous.is_done) == (order.stamp, order.is_done)
+        released = previous.held - order.held if previous else frozenset()
+        for monitor in self.list_instances(model):
+            if monitor.client.name in self._registry.outdated and (monitor.client.tag in released or not is_same):
+                self._registry.check_soon(monitor.client.name)

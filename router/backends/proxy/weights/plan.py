@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from kvferry.types import Role
+
+_MAX_UNSEEN_EDITS = 10_000  # As a stamp, this is 10 ms.
 
 
 class InFlight(StrEnum):
@@ -29,7 +32,12 @@ class WeightOrder(Struct, frozen=True):
             Without either, the trainer updates the instances itself.
         digest: The content of ``checkpoint`` at the time of the call, if the instances could compute it.
         tolerated: The versions that serve until the update is done. Only a rolling update has any.
-        is_done: All instances that could be reached have been updated and resumed. Routers then neither pause nor resume any.
+        is_done: All instances that could be reached have been updated and resumed. Routers then pause none, and resume only those
+            in ``held``.
+        held: The tags of the instances that routers are about to pause, or may have left paused.
+        routers: The router that has the lease, and the one that gets it next.
+        num_edits: Rises with each change to the order's progress or lease.
+        fallback: What is in force again if no instance can load these weights.
     """
 
     model: str
@@ -42,11 +50,20 @@ class WeightOrder(Struct, frozen=True):
     is_rolling: bool = False
     tolerated: tuple[str, ...] = ()
     is_done: bool = False
+    held: frozenset[str] = frozenset()
+    routers: tuple[str, ...] = ()
+    num_edits: Annotated[int, Meta(ge=0, lt=1 << 48)] = 0
+    fallback: WeightOrder | None = None
 
     @property
     def revision(self) -> int:
         """Of two orders for a model, the one with the higher revision is in force."""
-        return 2 * self.stamp + self.is_done
+        return self.stamp + self.num_edits
+
+    @property
+    def next_stamp(self) -> int:
+        """The lowest stamp that replaces this order, whatever edits other routers have made meanwhile."""
+        return self.revision + _MAX_UNSEEN_EDITS
 
     @property
     def is_replayable(self) -> bool:
@@ -58,13 +75,14 @@ class WeightOrder(Struct, frozen=True):
 
 
 class Standing(NamedTuple):
-    """An instance that responds. ``has_failed`` says whether the current order has failed there."""
+    """An instance that responds. ``has_failed`` and ``is_held`` refer to the current order."""
 
     name: str
     role: Role
     loaded: str
     is_paused: bool
     has_failed: bool
+    is_held: bool = False
 
 
 def choose_batch(order: WeightOrder, instances: Sequence[Standing]) -> list[str]:
@@ -72,8 +90,8 @@ def choose_batch(order: WeightOrder, instances: Sequence[Standing]) -> list[str]
     if not order.is_replayable:
         return []
     lacking = [each for each in instances if each.loaded != order.version]
-    if order.is_done:  # A paused instance is in its trainer's hands.
-        return [each.name for each in lacking if not each.is_paused]
+    if order.is_done:  # An instance that the routers have not paused is in its trainer's hands until it is resumed.
+        return [each.name for each in lacking if each.is_held or not each.is_paused]
     if not order.is_rolling:
         return [each.name for each in lacking]
     # Weights that break one instance would break all, so a failure stops the roll. Then come those that serve nothing anyway.
@@ -81,6 +99,16 @@ def choose_batch(order: WeightOrder, instances: Sequence[Standing]) -> list[str]
     idle = [each for each in lacking if each.is_paused or not order.allows(each.loaded)]
     updated = [each for each in instances if each.loaded == order.version]
     return [each.name for each in (failed or idle or _alternate_roles(lacking, updated))[:1]]
+
+
+def choose_fallback(model: str, previous: WeightOrder | None, loaded: Collection[str]) -> WeightOrder:
+    """Return what to go back to if the order after ``previous`` fails everywhere. The instances have the weights ``loaded``."""
+    if previous is None:
+        return WeightOrder(model, "", 0)
+    if previous.fallback and previous.version not in loaded:  # Its own weights may be just as unusable.
+        return previous.fallback
+    tolerated = () if previous.is_done else previous.tolerated
+    return replace(previous, tolerated=tolerated, is_done=False, held=frozenset(), routers=(), num_edits=0, fallback=None)
 
 
 def explain_lack(order: WeightOrder, loaded: str, failure: str, *, is_paused: bool) -> str:

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -25,9 +25,11 @@ from kvferry.common.values import format_count
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, Where
 from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.backends.proxy.weights.calls import WeightCalls, await_while_alive
-from kvferry.router.backends.proxy.weights.orders import Claim, WeightOrders
+from kvferry.router.backends.proxy.weights.calls import MAX_CHECK_SECONDS, WeightCalls, await_while_alive
+from kvferry.router.backends.proxy.weights.leases import Leases
+from kvferry.router.backends.proxy.weights.orders import WeightOrders
 from kvferry.router.backends.proxy.weights.plan import InFlight, Standing, WeightOrder, choose_batch
+from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
 
@@ -37,6 +39,8 @@ _CHECK_SECONDS = 0.5
 _POLL_SECONDS = 0.05
 _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 60.0
+# An update goes on without an instance that takes longer to report its weights, and catches up on it afterwards.
+_STRAGGLER_SECONDS = 5.0
 
 Report = Callable[[str], None]
 
@@ -63,6 +67,7 @@ class WeightUpdater:
         self._peers = peers
         self._registry = registry
         self._shared = shared
+        self._leases = Leases(orders, clock=clock, shared=shared)
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._progress: dict[str, _Progress] = {}
 
@@ -72,14 +77,16 @@ class WeightUpdater:
             await self._keep_checking(tasks)
 
     async def read_instances(self, model: str) -> list[ProxyMonitor]:
-        """Read the weights of a model's instances, and return those that respond."""
+        """Read the weights of a model's instances, and return those that respond and are not shutting down."""
         monitors = self._orders.list_instances(model)
-        errors = await _run_each(monitors, self._refresh)
-        return [each for each in monitors if each.client.name not in errors]
+        errors = await _run_each(monitors, self._refresh_briefly)
+        if len(errors) == len(monitors):
+            errors = await _run_each(monitors, self._refresh)
+        return [each for each in monitors if each.client.name not in errors and not each.is_leaving]
 
     async def examine(self, monitor: ProxyMonitor, checkpoint: str) -> str:
         """Return the digest of a checkpoint as an instance sees it, or "". Raises KvferryError if it could not load it."""
-        await await_while_alive(monitor, self._calls.check(monitor.client))
+        await self._check(monitor)
         if not checkpoint or monitor.wanted_revision is None:
             return ""
         reply = await self._orders.exchange(monitor, checkpoint)
@@ -88,102 +95,129 @@ class WeightUpdater:
             raise PeerUnavailableError(f"the checkpoint {checkpoint!r} cannot be loaded", where=where, why=reply.problem)
         return reply.digest
 
-    async def apply(self, order: WeightOrder, report: Report = lambda _: None) -> None:
-        """Update the instances that respond, each at most once. Raises CancelledByCallerError if a newer order replaces it."""
-        work = asyncio.create_task(self._apply(order, report))
-        try:
-            while not (await asyncio.wait([work], timeout=_POLL_SECONDS))[0]:
-                self._require_current(order)
-            work.result()
-        finally:
-            work.cancel()
-            await asyncio.wait([work])
+    async def issue(self, order: WeightOrder, report: Report = lambda _: None) -> None:
+        """Put a new order in force, and apply it. Raises CancelledByCallerError if a newer order replaces it."""
+        previous = self._orders.get(order.model)
+        held = previous.held & self._orders.list_tags() if previous else frozenset()
+        self._orders.put(replace(order, routers=self._leases.list_queue(previous), held=held))
+        await self._apply(order, report)
+
+    async def roll_back(self, order: WeightOrder) -> WeightOrder | None:
+        """If an order has failed and no instance has its weights, put the previous one back in force and return it."""
+        order = self._leases.require_current(order)
+        monitors = self._orders.list_instances(order.model)
+        has_failed = any(self._orders.get_failure(order, each.client.name) for each in monitors)
+        if order.fallback is None or not has_failed or any(each.weight_name == order.version for each in monitors):
+            return None
+        # With the lowest stamp that will do, it cannot replace a later call of which this router does not know yet.
+        restored = replace(order.fallback, stamp=order.next_stamp)
+        await self.issue(restored)
+        return restored
 
     @restarting("weight updates")
     async def _keep_checking(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
             for order in self._orders.list_all():
-                is_free = not self._locks[order.model].locked() and self._orders.get_claim(order.model) is None
-                if is_free and self._peers.is_oldest and self._has_work(order):
+                if self._locks[order.model].locked():
+                    continue
+                if self._leases.is_own(order):  # Another router has issued the order before it saw this one finish.
+                    self._leases.release(order.model)
+                elif self._leases.is_free(order) and self._peers.is_oldest and self._has_work(order):
                     _ = tasks.create_task(self._repair(order))
 
     def _has_work(self, order: WeightOrder) -> bool:
-        monitors = [each for each in self._orders.list_instances(order.model) if each.is_responding]
+        monitors = [each for each in self._orders.list_instances(order.model) if each.is_responding and not each.is_leaving]
+        due = [each for each in monitors if self._is_due(order, each.client.name)]
+        if any(each.client.tag in order.held and not self._must_stay_paused(order, each) for each in due):
+            return True
         batch = choose_batch(order, [self._describe(order, each) for each in monitors])
         if batch:
             return any(self._is_due(order, name) for name in batch)
-        return not order.is_done and any(self._is_due(order, each.client.name) for each in monitors)
+        return not order.is_done and bool(due)
 
     async def _repair(self, order: WeightOrder) -> None:
         with surviving("weight updates"), contextlib.suppress(CancelledByCallerError):
-            await self.apply(order)
+            await self._apply(order, lambda _: None)
+            await self.roll_back(order)
 
     async def _apply(self, order: WeightOrder, report: Report) -> None:
-        async with self._claim(order.model):
-            order = self._require_current(order)
-            tried: set[str] = set()
-            while True:
-                monitors = await self.read_instances(order.model)
-                await self._resume_updated(order, monitors)
-                standings = [self._describe(order, each) for each in monitors]
-                wanted = choose_batch(order, standings)
-                names = [name for name in wanted if name not in tried and self._is_due(order, name)]
-                if not names:
-                    break
-                tried.update(names)
-                num_updated = sum(each.loaded == order.version for each in standings)
-                done = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
-                batch = [each for each in monitors if each.client.name in names]
-                await self._update(order, batch, partial(_report_step, report, done))
-            if not wanted and not any(self._orders.get_failure(order, each.client.name) for each in monitors):
-                await self._publish(replace(order, is_done=True), monitors)
+        """Update the instances that respond, while no other router or task does."""
+        async with self._locks[order.model]:
+            has_finished = False
+            while not has_finished:
+                await self._leases.acquire(order)
+                has_finished = await self._work_under_lease(order, report)
+        await self._publish([each for each in self._orders.list_instances(order.model) if each.is_responding])
 
-    @contextlib.asynccontextmanager
-    async def _claim(self, model: str) -> AsyncIterator[None]:
-        """Wait until no other router or task works on a model, and keep them from it."""
-        own_id = self._shared.router_id
-        async with self._locks[model]:
-            try:
-                while (claim := self._orders.get_claim(model)) is None or claim.router != own_id:
-                    if claim is None:
-                        self._orders.set_claim(model, Claim(own_id))
-                    else:
-                        await asyncio.sleep(_CHECK_SECONDS)
-                    await self._shared.sync_now()
-                yield
-            finally:
-                if (claim := self._orders.get_claim(model)) and claim.router == own_id:
-                    self._orders.set_claim(model, None)
-            await self._shared.sync_now()
+    async def _work_under_lease(self, order: WeightOrder, report: Report) -> bool:
+        """Return False if another router takes the lease first."""
+        work = asyncio.create_task(self._update_all(order, report))
+        try:
+            while not (await asyncio.wait([work], timeout=_POLL_SECONDS))[0]:
+                if not self._leases.renew(order):
+                    return False
+            work.result()
+            return True
+        except _LeaseLostError:
+            return False
+        finally:
+            work.cancel()
+            self._leases.release(order.model)
+            await asyncio.wait([work])
 
-    async def _publish(self, order: WeightOrder, monitors: Sequence[ProxyMonitor]) -> None:
-        """Make sure that the order outlasts this router."""
-        self._orders.put(order)
+    async def _update_all(self, order: WeightOrder, report: Report) -> None:
+        """Update each instance at most once."""
+        tried: set[str] = set()
         await self._shared.sync_now()
-        await _run_each([each for each in monitors if each.wanted_revision is not None], self._orders.exchange)
+        while True:
+            monitors = await self.read_instances(order.model)
+            order = self._require_lease(order)
+            await self._resume_updated(order, monitors)
+            order = self._require_lease(order)
+            standings = [self._describe(order, each) for each in monitors]
+            wanted = choose_batch(order, standings)
+            names = [name for name in wanted if name not in tried and self._is_due(order, name)]
+            if not names:
+                break
+            tried.update(names)
+            num_updated = sum(each.loaded == order.version for each in standings)
+            done = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
+            batch = [each for each in monitors if each.client.name in names]
+            await self._update(order, batch, partial(_report_step, report, done))
+        if not (order.is_done or wanted or any(self._orders.get_failure(order, each.client.name) for each in monitors)):
+            # A router that has been replaced or has stopped may have paused the others without a record.
+            silent = {each.client.tag for each in self._orders.list_instances(order.model) if each not in monitors}
+            self._orders.edit(order.model, is_done=True, held=order.held | silent, fallback=None)
+
+    async def _publish(self, monitors: Sequence[ProxyMonitor]) -> None:
+        """Make sure that the order outlasts this router, and learn of a newer one."""
+        await self._shared.sync_now()
+        await _run_each(monitors, self._orders.compare)
 
     async def _update(self, order: WeightOrder, batch: Sequence[ProxyMonitor], report: Report) -> None:
-        """Take instances through the steps of an update together. Those that fail a step leave the batch."""
-        names = tuple(each.client.name for each in batch)
-        self._orders.set_claim(order.model, Claim(self._shared.router_id, names))
-        await self._publish(order, batch)
+        """Prepare instances together, and then update each at its own pace. Those that fail a step leave the batch."""
         steps: list[tuple[str, Callable[[ProxyMonitor], Awaitable[object]]]] = [("checking", partial(self._verify, order))]
         if not order.is_done:
+            self._orders.edit(order.model, held=order.held | {each.client.tag for each in batch})
             if order.in_flight is InFlight.WAIT:
                 steps.append(("waiting for the requests of", self._wait_until_idle))
-            steps.append(("pausing", partial(self._pause, order)))
         steps.append(("updating", partial(self._load, order)))
+        await self._publish(batch)
         remaining = list(batch)
-        errors: dict[str, KvferryError] = {}
         for verb, step in steps:
             if remaining:
+                self._require_lease(order)
                 report(f"{verb} {remaining[0].instance.label if len(remaining) == 1 else f'{len(remaining)} instances'}")
-                errors |= await _run_each(remaining, step)
+                errors = await _run_each(remaining, step)
+                for name, error in errors.items():
+                    self._record(order, name, error)
                 remaining = [each for each in remaining if each.client.name not in errors]
-        for name in names:
-            self._record(order, name, errors.get(name))
-        self._orders.set_claim(order.model, Claim(self._shared.router_id))
+        for monitor in remaining:
+            self._record(order, monitor.client.name, None)
+
+    async def _check(self, monitor: ProxyMonitor) -> None:
+        await await_while_alive(monitor, self._calls.check(monitor.client), MAX_CHECK_SECONDS)
 
     async def _verify(self, order: WeightOrder, monitor: ProxyMonitor) -> None:
         """Fail unless an instance can load the order's weights. A trainer may have overwritten the checkpoint with later ones."""
@@ -197,7 +231,10 @@ class WeightUpdater:
         name = monitor.client.name
         if self._peers.has_any():
             await asyncio.sleep(SPREAD_SECONDS)
-        while not self._registry.is_engine_paused(name) and self._count_requests(name):  # noqa: ASYNC110
+        while not self._registry.is_engine_paused(name) and self._count_requests(name):
+            record = self._registry.records.get(name)
+            if record is None or not record.is_ready:  # Its requests may never end, and the other instances wait for it.
+                raise PeerUnavailableError("the instance has failed before its update", where=Where(peer=name))
             await asyncio.sleep(_POLL_SECONDS)
 
     def _count_requests(self, name: str) -> int:
@@ -211,21 +248,25 @@ class WeightUpdater:
         await await_while_alive(monitor, self._calls.pause(monitor.client, in_flight))
 
     async def _load(self, order: WeightOrder, monitor: ProxyMonitor) -> None:
+        if not order.is_done:
+            await self._pause(order, monitor)
+            await self._check(monitor)  # It may have been put to sleep while its requests finished.
         await await_while_alive(monitor, self._calls.load(monitor.client, order))
         await self._refresh(monitor)
         if monitor.weight_name != order.version:
             why = f"it reports {monitor.weight_name!r}" if monitor.weight_name else "it does not report its weights"
             hint = "Run it with this release of kvferry, and see its log."
             raise PeerUnavailableError("the update has had no effect", where=Where(peer=monitor.client.name), why=why, hint=hint)
-        if not order.is_done:
+        if monitor.client.tag in order.held or not order.is_done:
             await self._resume(order, monitor)
 
     async def _resume_updated(self, order: WeightOrder, monitors: Sequence[ProxyMonitor]) -> None:
         """Resume the instances that may serve, because an interrupted or failed update may have left them paused."""
         resumed = self._get_progress(order).resumed
-        usable = [each for each in monitors if each.weight_name and order.allows(each.weight_name)]
-        paused = [each for each in usable if self._registry.is_engine_paused(each.client.name)]
-        due = [] if order.is_done else [each for each in paused if each.client.name not in resumed]
+        running = {each.client.tag for each in monitors if not self._registry.is_engine_paused(each.client.name)}
+        paused = [each for each in monitors if each.client.tag not in running and not self._must_stay_paused(order, each)]
+        due = [each for each in paused if each.client.tag in order.held or not (order.is_done or each.client.name in resumed)]
+        self._release(order, running)
         errors = await _run_each(due, partial(self._resume, order))
         for monitor in monitors:
             name = monitor.client.name
@@ -233,17 +274,39 @@ class WeightUpdater:
             if name in errors or needs_no_load:
                 self._record(order, name, errors.get(name))
 
+    def _must_stay_paused(self, order: WeightOrder, monitor: ProxyMonitor) -> bool:
+        may_serve = bool(monitor.weight_name) and order.allows(monitor.weight_name)
+        return self._registry.is_engine_paused(monitor.client.name) and not may_serve
+
     async def _resume(self, order: WeightOrder, monitor: ProxyMonitor) -> None:
+        await self._check(monitor)  # An engine that is asleep would crash in its next step.
         await await_while_alive(monitor, self._calls.resume(monitor.client))
         self._get_progress(order).resumed.add(monitor.client.name)
         self._registry.set_paused(monitor.client.name, is_paused=False)
+        self._release(order, {monitor.client.tag})
         self._registry.check_soon(monitor.client.name)
+
+    def _release(self, order: WeightOrder, tags: set[str]) -> None:
+        """Record that instances are not paused for an update any more."""
+        current = self._orders.get(order.model)
+        if current and current.stamp == order.stamp and self._leases.is_own(current) and current.held & tags:
+            self._orders.edit(order.model, held=current.held - tags)
 
     async def _refresh(self, monitor: ProxyMonitor) -> None:
         try:
             await monitor.refresh_weights()
+            await self._orders.compare(monitor)
         finally:
             self._orders.apply_to(monitor)
+
+    async def _refresh_briefly(self, monitor: ProxyMonitor) -> None:
+        try:
+            async with running_timeout(_STRAGGLER_SECONDS):
+                await self._refresh(monitor)
+        except TimeoutError:
+            raise PeerUnavailableError(
+                "the instance has not reported its weights", where=Where(peer=monitor.client.name)
+            ) from None
 
     def _record(self, order: WeightOrder, name: str, error: KvferryError | None) -> None:
         progress = self._get_progress(order)
@@ -259,8 +322,10 @@ class WeightUpdater:
 
     def _describe(self, order: WeightOrder, monitor: ProxyMonitor) -> Standing:
         name = monitor.client.name
+        is_paused = self._registry.is_engine_paused(name)
         has_failed = bool(self._orders.get_failure(order, name))
-        return Standing(name, monitor.instance.role, monitor.weight_name, self._registry.is_engine_paused(name), has_failed)
+        is_held = monitor.client.tag in order.held
+        return Standing(name, monitor.instance.role, monitor.weight_name, is_paused, has_failed, is_held)
 
     def _is_due(self, order: WeightOrder, name: str) -> bool:
         return self._clock.now() >= self._get_progress(order).retry_at.get(name, -math.inf)
@@ -271,12 +336,16 @@ class WeightUpdater:
             progress = self._progress[order.model] = _Progress(order.stamp)
         return progress
 
-    def _require_current(self, order: WeightOrder) -> WeightOrder:
-        """Return an order as it is in force, which may be done by now."""
-        current = self._orders.get(order.model)
-        if current is None or current.stamp != order.stamp:
-            raise CancelledByCallerError("a later update has replaced this one")
+    def _require_lease(self, order: WeightOrder) -> WeightOrder:
+        """Return an order with its latest edits, if this router may still apply it."""
+        current = self._leases.require_current(order)
+        if not self._leases.is_own(current):
+            raise _LeaseLostError
         return current
+
+
+class _LeaseLostError(Exception):
+    """Another router has taken over an update."""
 
 
 async def _run_each(

@@ -202,7 +202,8 @@ async def test_trainer_that_updates_the_instances_itself_names_the_wanted_versio
     assert not fleet.registry.outdated
 
 
-async def test_restarted_router_without_a_directory_finishes_the_update(fleet):
+async def test_restarted_router_without_a_directory_finishes_the_update(fleet, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.proxy.weights.leases._LEASE_SECONDS", 0.2)
     await fleet.start()
     slow = fleet.servers["d"]
     slow.gate.clear()
