@@ -18,6 +18,7 @@ from tests.sim.rollout.fatal_plans import add_crashes
 from tests.sim.rollout.plan import draw_plan
 from tests.sim.rollout.planted import PLANTED, plant
 from tests.sim.rollout.stalled_links import add_stalled_link
+from tests.sim.rollout.training_plans import add_trainer
 from tests.sim.rollout.world import World
 
 
@@ -27,6 +28,7 @@ def main():
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
+    parser.add_argument("--trainers", type=float, default=0.25, help="the share of the seeds that have a trainer")
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
     if options.plant:
@@ -34,30 +36,32 @@ def main():
     gc.disable()
     gc.freeze()
     if options.seed is not None:
-        return _replay(options.seed)
-    return _find_planted(seeds, PLANTED[options.plant].symptom) if options.plant else _run_all(seeds)
+        return _replay(_draw(options.seed, options.trainers))
+    if options.plant:
+        return _find_planted(seeds, options.trainers, PLANTED[options.plant].symptom)
+    return _run_all(seeds, options.trainers)
 
 
-def _draw(seed):
-    return add_crashes(add_stalled_link(draw_plan(seed)))
+def _draw(seed, trainer_share):
+    plan = draw_plan(seed)
+    return add_trainer(plan, trainer_share) or add_crashes(add_stalled_link(plan))
 
 
-def _run(seed):
+def _run(seed, trainer_share):
     gc.collect()  # Only between runs, so that no finalizer of one runs in another.
-    return World(_draw(seed)).run()
+    return World(_draw(seed, trainer_share)).run()
 
 
-def _replay(seed):
-    plan = _draw(seed)
+def _replay(plan):
     world = World(plan, is_traced=True).run()
     shape = {name: value for name, value in vars(plan).items() if name not in ("slots", "requests", "events")}
     print(shape, *plan.requests, *world.trace, sep="\n")
     return 1 if world.violations else 0
 
 
-def _find_planted(seeds, symptom):
+def _find_planted(seeds, trainer_share, symptom):
     for seed in seeds:
-        for violation in _run(seed).violations:
+        for violation in _run(seed, trainer_share).violations:
             if re.match(symptom, violation):
                 print(f"seed {seed} finds the planted bug: {violation}")
                 return 1
@@ -65,11 +69,11 @@ def _find_planted(seeds, symptom):
     return 0
 
 
-def _run_all(seeds):
+def _run_all(seeds, trainer_share):
     num_broken = 0
     totals = Counter()
     for seed in seeds:
-        world = _run(seed)
+        world = _run(seed, trainer_share)
         totals += world.totals
         if world.violations:
             num_broken += 1

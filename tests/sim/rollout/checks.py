@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from kvferry.errors import UnknownModelError
 from kvferry.router.api.errors import HTTP
-from tests.sim.rollout import oracle, usefulness
+from tests.sim.rollout import oracle, training_checks, usefulness
 
 # How long a router may count the requests of one that has died.
 MIRROR_SECONDS = 8.0
@@ -23,7 +23,8 @@ _MIN_TOKENS_LEFT = 16
 
 def check_request(world, history):
     """Judge a request that has just ended."""
-    for violation in (_check_answer(history), _check_error(history), usefulness.check_error(world, history)):
+    check_use = training_checks.check_request if world.trainer else usefulness.check_error
+    for violation in (_check_answer(history), _check_names(world, history), _check_error(history), check_use(world, history)):
         if violation:
             world.report(f"{violation} ({history.name})")
 
@@ -172,7 +173,20 @@ def _check_answer(history):
         return f"wrong event: the finish reasons are {dict(answer.finish_reasons)}"
     if not (answer.is_complete or any(answer.deltas.values())):
         return None
-    return oracle.find_deviation(history.request, answer, history.starts, history.updates, may_recompute=has_failed)
+    may_recompute = has_failed or history.was_preempted
+    return oracle.find_deviation(history.request, answer, history.starts, history.updates, may_recompute=may_recompute)
+
+
+def _check_names(world, history):
+    """A response from instances of this release names its weights. The oracle checks that the names are right."""
+    if not history.answer.is_complete:
+        return None
+    if history.answer.weights:
+        world.totals["responses that name several weights"] += len(history.answer.weights) > 1
+        return None
+    has_proxy = any(each.action == "toggle_proxy" for each in world.plan.events)
+    is_current = all(each.has_proof and not each.settings.drops_headers for each in world.instances)
+    return "unnamed weights: the response names none" if is_current and not has_proxy else None
 
 
 def _may_miss_abort(history):

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from msgspec.json import decode
 
 from kvferry.errors import InternalError, KvferryError
+from kvferry.router.backends.proxy.relay import _annotate_body, _annotate_events
 from tests.sim.rollout import checks
 
 
@@ -19,7 +20,7 @@ async def run_client(world, history):
         if not previous.error:
             return
     await asyncio.sleep(planned.at)
-    running = [each for each in world.routers if not each.is_stopping]
+    running = await world.wait_for_routers()
     # Routers recognize each other's fatal requests only through the directory.
     if previous and planned.fatal and (world.plan.directory_losses or not world.plan.is_discovered):
         if previous.router not in running:
@@ -29,6 +30,7 @@ async def run_client(world, history):
         running = [each for each in running if each is not previous.router] or running
     ready = [each for each in running if each.cluster.registry.is_ready()]
     history.router = world.rng.choice(ready or running)
+    history.sent_at = world.now()
     request = history.router.create_request(planned.name, _build_body(planned, world.plan.engine))
     request.run.permit.tenant = planned.tenant
 
@@ -43,10 +45,10 @@ async def run_client(world, history):
         async with aclosing(request.run.pieces()) as pieces:
             async for piece in pieces:
                 if not planned.streams:
-                    _read_object(world, history, decode(piece))
+                    _read_object(world, history, decode(_annotate_body(piece, request)))
                     history.answer.has_ended = True
                     continue
-                _read_events(world, history, piece)
+                _read_events(world, history, _annotate_events(piece, request))
                 if pause_seconds:
                     await asyncio.sleep(pause_seconds)
                     pause_seconds = 0
@@ -55,7 +57,7 @@ async def run_client(world, history):
     except asyncio.CancelledError:
         if not history.has_left:
             raise
-    world.log(f"{planned.name} ends: {history.error or history.answer.usage}")
+    world.log(f"{planned.name} ends: {history.error or history.answer.usage} {history.answer.weights}")
     checks.check_request(world, history)
 
 
@@ -106,6 +108,8 @@ def _read_object(world, history, body):
             world.report(f"wrong event: {history.request.name} gets the engine's {body}")
         return
     answer.ids.add((body["id"], body["created"]))
+    if "kvferry" in body:
+        answer.weights = body["kvferry"]["weights"]
     if usage := body.get("usage"):
         answer.usage = usage["prompt_tokens"], usage["completion_tokens"]
     for choice in body["choices"]:

@@ -43,6 +43,8 @@ class Corruption:
             self.kind = None
         if plan.spares_bystanders:  # Such a fleet can spare only the two instances that its plan ends.
             self.kind = None
+        if plan.training:  # Its checks expect every instance to serve again.
+            self.kind = None
         self.engines = {}
         self.culprit = None
         self.corrupt_salts = set()

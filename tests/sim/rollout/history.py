@@ -43,12 +43,16 @@ class Attempt:
 
 @dataclass
 class Answer:
-    """What a client has received. ``deltas`` and ``finish_reasons`` have a list for each sample."""
+    """What a client has received. ``deltas`` and ``finish_reasons`` have a list for each sample.
+
+    ``weights`` is that key of the response's ``kvferry`` field.
+    """
 
     deltas: dict = field(default_factory=lambda: defaultdict(list))
     finish_reasons: dict = field(default_factory=lambda: defaultdict(list))
     ids: set = field(default_factory=set)
     usage: tuple[int, int] | None = None
+    weights: list[str] | None = None
     has_ended: bool = False
 
     @property
@@ -67,11 +71,13 @@ class History:
     Attributes:
         is_invalid: An instance has refused the client's own request, for its adapter or its length.
         must_abort: An operator has aborted it everywhere, while it was generating on a healthy instance.
+        was_preempted: A pause has dropped its KV.
     """
 
     request: Request
     router: Any = None
     task: Any = None
+    sent_at: float = math.inf
     attempts: list[Attempt] = field(default_factory=list)
     starts: list[Settings] = field(default_factory=list)
     updates: set = field(default_factory=set)
@@ -80,6 +86,7 @@ class History:
     is_invalid: bool = False
     was_aborted: bool = False
     must_abort: bool = False
+    was_preempted: bool = False
     has_left: bool = False
 
     @property

@@ -13,9 +13,11 @@ from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.types import NodeAddress, Role
 from tests.sim.loop import Life, Process
 from tests.sim.rollout.adapter import HAS_PROOF
+from tests.sim.rollout.control import Control
 from tests.sim.rollout.scheduler import Scheduler
 from tests.sim.rollout.sglang import SglangServer
 from tests.sim.rollout.vllm import VllmServer
+from tests.sim.rollout.weight_names import CHECKPOINT_PREFIX
 
 _LAYOUT = Layout(1, 2, 1, 8, DType.FLOAT16, 16)
 _ROLES = {"p": Role.PREFILL, "d": Role.DECODE, "b": Role.BOTH}
@@ -27,6 +29,7 @@ class Instance:
     Attributes:
         weights_name: What the engine knows its weights as. ``settings.weights`` is what they are.
         announced_weights: What routers can learn of them.
+        control: Its pauses and updates, if the run has a trainer.
         offers: The job of each open offer and the function that ends it, by name.
         num_sidecar_losses: While this is positive, it neither sends nor receives KV.
         handoffs: How many prompts it has "received" and "lost".
@@ -46,8 +49,10 @@ class Instance:
         self.settings = settings
         self.has_plugin = settings.release != "0.3"
         self.has_proof = HAS_PROOF and settings.release == "current"
-        self.weights_name = settings.weights
-        self.announced_weights = settings.weights
+        is_unnamed = world.trainer and world.plan.engine == "vllm"
+        self.weights_name = CHECKPOINT_PREFIX + settings.weights if is_unnamed else settings.weights
+        self.announced_weights = self.weights_name
+        self.started_at = world.now()
         self.is_draining = False
         self.is_terminating = False
         self.num_sidecar_losses = 0
@@ -63,6 +68,7 @@ class Instance:
         self.offers = {}
         self.process = world.context.copy().run(Process, self.name, world.loop)
         self.scheduler = Scheduler(world, self)
+        self.control = Control(world, self) if world.trainer else None
         server = VllmServer if world.plan.engine == "vllm" else SglangServer
         self.servers = [server(world, self) for _ in range(settings.num_servers)]
         for each in self.servers if self.has_proof else ():
@@ -91,16 +97,20 @@ class Instance:
 
     @property
     def is_serving(self):
+        if self.control and (self.control.holds(None) or not self.knows_weights):
+            return False
         return not (self.is_dead or self.is_stalled or self.is_leaving or self.scheduler.num_pauses or self.num_sidecar_losses)
 
     @property
     def knows_weights(self):
-        return self.weights_name == self.settings.weights
+        return self.weights_name.removeprefix(CHECKPOINT_PREFIX) == self.settings.weights
 
     def announce(self):
         kind = self._world.plan.engine
         # SGLang's fingerprint does not follow updates. Routers read its weight version instead.
         revision = self.announced_weights if kind == "vllm" else ""
+        if self.control and not revision.startswith(CHECKPOINT_PREFIX):
+            revision = ""  # Nor does that of vLLM, once its weights have a version.
         fingerprint = Fingerprint("m", revision, f"float16, vLLM's, plain, {self.settings.block_size} tokens a block")
         worker = WorkerInfo(self.role, "", "m", "", 0, _LAYOUT, fingerprint)
         address = NodeAddress(self.host, self.name)
@@ -135,6 +145,10 @@ class Instance:
     def change(self, **changes):
         self.settings = replace(self.settings, **changes)
         self.changed_at = self._world.now()
+
+    def is_intact_since(self, moment):
+        has_fault = self.is_dead or self.is_stalled or self.is_leaving or self.control.is_broken
+        return not has_fault and self.troubled_at < moment
 
     def was_paused(self, since, until):
         return any(start <= until and since <= end for start, end in self.pauses)

@@ -13,6 +13,7 @@ from kvferry.workers.sglang.request.tracker import ComputationTracker
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.resume.messages import ModelOrder, ModelReport, encode, take_report
 from kvferry.workers.vllm.resume.model_check import ModelCheck
+from tests.sim.rollout.weight_names import describe_for_sglang, identify
 
 _ADAPTER_IDS = {"x": 1, "y": 2}
 
@@ -34,15 +35,15 @@ class SglangCheck:
         self._has_kv = False
 
     def arrive(self):
-        self._tracker.check_arrival(self._instance.weights_name, is_prefill=not self._instance.decodes)
+        self._tracker.check_arrival(describe_for_sglang(self._instance.weights_name), is_prefill=not self._instance.decodes)
         return self._tracker.report.difference
 
     def step(self):
         if not self._has_kv:
             self._has_kv = True
             kv = self._job.received[0]
-            self._tracker.note_kv(kv.weights_name, is_moved=kv.holder.decodes)
-        self._tracker.check_step(self._instance.weights_name)
+            self._tracker.note_kv(describe_for_sglang(kv.weights_name), is_moved=kv.holder.decodes)
+        self._tracker.check_step(describe_for_sglang(self._instance.weights_name))
         return self._tracker.report
 
 
@@ -73,6 +74,9 @@ class VllmCheck:
 
     def step(self):
         id_ = self._request.request_id
+        if self._report is None:  # The model computes or checks a job's KV only now, however long it has waited.
+            self._run_step({})
+            self._check.prepare(self._request, 0, may_have_changed=False)
         if self._adapter and self._report is None:  # A rank loads an adapter in the step that first needs it.
             self._rank.add(_ADAPTER_IDS[self._adapter], self._adapter)
         refusals, reports = self._run_step({id_: 1})
@@ -86,7 +90,7 @@ class VllmCheck:
     def _run_step(self, num_scheduled_tokens):
         if self._weights_name != self._instance.weights_name:
             self._weights_name = self._instance.weights_name
-            self._rank.add(BASE, self._weights_name)
+            self._rank.add(BASE, self._weights_name, identify(self._weights_name))
         step = SimpleNamespace(num_scheduled_tokens=num_scheduled_tokens)
         self._check.plan_step(step)
         self._rank.last_step = self._check.last_planned_step

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from urllib.parse import parse_qsl
 
+from kvferry.common.protocol.wanted_weights import PATH as WANTED_PATH
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.http.response import Response
 from tests.sim.rollout import checks
@@ -52,7 +54,8 @@ class Connection:
         self._cut = None
         self._num_events = 0
         self._has_error = False
-        self.path = path.partition("?")[0]
+        self.path, _, query = path.partition("?")
+        self.query = dict(parse_qsl(query))
         self.headers = self._filter(headers)
         self.body = json.loads(body) if body else {}
         self.response = Response(instance.url, self)
@@ -62,7 +65,8 @@ class Connection:
     async def start(self):
         instance = self._instance
         instance.connections[self] = None
-        if not (self._raw or instance.is_frozen):  # Most requests are health checks, which are much cheaper without a task.
+        may_wait = instance.is_frozen or (instance.control and (instance.is_stalled or instance.control.is_busy))
+        if not (self._raw or may_wait):  # Most requests are health checks, which are much cheaper without a task.
             await self._serve()
             return
         self._log(f"gets {self.headers.get('x-kvferry-trail', self.path).split()[0]}")
@@ -154,7 +158,7 @@ class Connection:
             self._pass_on(part, weights_name)
         if not message.get("more_body"):
             if self._raw:
-                is_answer = self.history and response.status == 200  # It is long, and may have a random ID.
+                is_answer = (self.history or self.path == WANTED_PATH) and response.status == 200  # It is long or random.
                 self._log(f"ends with HTTP {response.status} {'' if is_answer else part[:200].decode()}")
             self._task = None
             self._close("")

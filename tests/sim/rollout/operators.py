@@ -7,6 +7,7 @@ from collections import defaultdict
 from itertools import count
 
 from tests.sim.rollout import checks, usefulness
+from tests.sim.rollout.training_plans import PAUSE_MODES
 
 _GRACE_SECONDS = 30.0  # Kubernetes kills a pod this long after SIGTERM.
 _SLOWDOWN = 4
@@ -18,6 +19,11 @@ class Operators:
     def __init__(self, world):
         self._world = world
         self._recoveries = defaultdict(count)
+        self._actions = []
+
+    @property
+    def is_idle(self):
+        return all(each.done() for each in self._actions)
 
     def start(self):
         for event in self._world.plan.events:
@@ -45,7 +51,7 @@ class Operators:
         for subject in subjects:
             if subject in (*alive.values(), *world.histories.values()):
                 world.log(f"{event.action.upper()} {subject.name} ({event.seconds} s)")
-                world.spawn(getattr(self, event.action)(subject, event))
+                self._actions.append(world.spawn(getattr(self, event.action)(subject, event)))
 
     async def drain(self, instance, event):
         instance.is_draining = True
@@ -102,6 +108,28 @@ class Operators:
         instance.num_sidecar_losses -= 1
         instance.note_trouble()
 
+    async def pause(self, instance, event):
+        """Pause an instance in any mode, whatever else happens to it."""
+        mode = self._world.trainer.rng.choice(PAUSE_MODES[self._world.plan.engine])
+        instance.process.start(instance.control.pause(mode))
+        await self._wake_up(instance, event)
+
+    async def sleep(self, instance, event):
+        instance.process.start(instance.control.sleep())
+        await self._wake_up(instance, event)
+
+    async def restart_router(self, _, event):
+        """Kill the router that has got the trainer's last call, or the oldest, and start another one only afterwards."""
+        world = self._world
+        running = await world.wait_for_routers()
+        called = [each.router for each in world.trainer.updates if each.router in running]
+        await world.stop_router(called[-1] if called else running[0], is_killed=True)
+        await world.start_router(event.seconds / 8)
+
+    async def lose_directory(self, _, event):
+        if not self._world.directory.is_down:
+            await self._world.directory.restart(event.seconds / 4)
+
     async def load_checkpoint(self, instance, event):
         """Load weights that are announced, but late."""
         weights = await self._update_weights(instance, event)
@@ -155,10 +183,19 @@ class Operators:
         instance.weights_name = weights
         return weights
 
+    async def _wake_up(self, instance, event):
+        await asyncio.sleep(event.seconds)
+        while instance.is_stalled and not instance.is_dead:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+        if not instance.control.is_in_update:
+            instance.process.start(instance.control.wake_up())
+
     def _note_departure(self, instance):
         if not instance.is_leaving:
             instance.left_at = self._world.now()
-            usefulness.expect_moves(self._world, instance)
+            if not self._world.trainer:
+                usefulness.expect_moves(self._world, instance)
 
     async def _replace(self, instance, event):
         if not instance.is_dead:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _FIRST_REQUEST_AT = 1.5
 # The values that an instance's setting can have besides the fleet's. A context of 24 tokens is too short for some prompts.
@@ -108,9 +108,10 @@ class Event:
 
     Attributes:
         subject: A slot of the fleet, a request, a "busy" decode instance or "all" instances. In a recovery, it can also be
-            that recovery's "source", "target" or "request". After a change of duty, "source" is the instance that had it.
-        recovery: If set, ``at`` counts from the run's "attempt" to resume, its "query" to a source, or its change of "duty",
-            with this number.
+            that recovery's "source", "target" or "request". After a change of duty, "source" is the instance that had it,
+            and after a call the one that got it.
+        recovery: If set, ``at`` counts from the run's "attempt" to resume, its "query" to a source, its change of "duty",
+            or its control "call" to an engine, with this number.
         seconds: How long the action's effect lasts.
         successor: The settings of the instance that replaces one which exits.
     """
@@ -138,6 +139,7 @@ class Plan:
         favors_handoffs: The routers overrate stalls, so that a pool divides its work under a load that is cheap to simulate.
         stalled_link: Two slots between which no KV crosses, and from when until when.
         spares_bystanders: Only a fatal request may fail.
+        training: What its trainer does, if it has one.
     """
 
     seed: int
@@ -155,6 +157,7 @@ class Plan:
     favors_handoffs: bool = False
     stalled_link: tuple[str, str, float, float] | None = None
     spares_bystanders: bool = False
+    training: Any = None
 
     @property
     def has_pool(self):

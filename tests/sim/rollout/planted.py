@@ -13,6 +13,7 @@ from kvferry.router.request import abandonment
 from tests.sim.store.planted import Planted
 
 PLANTED = {}
+NEED_TRAINER = set()
 _MODEL_CHECKS = "workers.vllm.resume.model_check.find_model_difference workers.sglang.request.tracker.find_model_difference"
 
 
@@ -32,9 +33,11 @@ def patch(target, replacement):
     return mock.patch.object(owner, attribute, lambda *arguments, **named: replacement(original, *arguments, **named))
 
 
-def _replaces(target, symptom):
+def _replaces(target, symptom, *, needs_trainer=False):
     def register(replacement):
         PLANTED[replacement.__name__] = Planted(target, replacement, symptom)
+        if needs_trainer:
+            NEED_TRAINER.add(replacement.__name__)
         return replacement
 
     return register
@@ -212,3 +215,23 @@ async def suspects_fail_over_together(*_):
 @_replaces("router.request.suspicion.Suspicion._list_crashes", "wrongly refused")
 def reset_counts_as_a_crash(_, suspicion, *__):
     return [each.point for each in suspicion._failed]
+
+
+@_replaces("router.backends.proxy.weights.orders.WeightOrders._explain", "outdated", needs_trainer=True)
+def outdated_instance_serves(*_):
+    return ""
+
+
+@_replaces("router.backends.proxy.resume.trail.Trail.list_versions", "wrong weights", needs_trainer=True)
+def stream_names_only_its_last_weights(original, trail):
+    return original(trail)[-1:]
+
+
+@_replaces("router.backends.proxy.weights.leases.Leases.is_free", "no convergence|stuck call", needs_trainer=True)
+def dead_router_keeps_its_lease(_, leases, order):
+    return not order.routers
+
+
+@_replaces("router.backends.proxy.weights.updater.WeightUpdater._wait_until_idle", "not awaited", needs_trainer=True)
+async def update_interrupts_requests(*_):
+    pass

@@ -9,6 +9,8 @@ from unittest import mock
 from kvferry.common.metrics import Metrics
 from kvferry.config import Engine, RouterConfig
 from kvferry.proto.codec.channels import Channels
+from kvferry.router.admin.control.plane import ControlPlane
+from kvferry.router.admin.weight_updates import WeightUpdates
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.sglang.backend import SglangBackend
@@ -36,6 +38,7 @@ class Router:
         prefill, decode = (tuple(f"http://{slot}" for slot in listed if slot[0] in roles) for roles in ("pb", "db"))
         self._config = RouterConfig(prefill=prefill, decode=decode, engine=Engine(plan.engine))
         clock = SimClock(world.loop)
+        self.started_at = world.now()
         self.is_stopping = False
         self._directory = Connection(world.directory, clock)
         # Routers that have only URLs have no directory to share.
@@ -65,6 +68,10 @@ class Router:
             loops.append(self._watch_duties())
         if store:
             loops += [self.cluster.shared.run(), self.cluster.flights.run(store)]
+        self._plane = ControlPlane(None)  # An update does not use its view of the fleet.
+        if plan.training:
+            self.cluster.shared._clock_offset = 0.0  # Without a directory, it would follow the real time.
+            loops.append(self.backend.weight_updater.run())
         self._tasks = [world.loop.create_task(each) for each in loops]
 
     async def stop(self, *, is_killed):
@@ -76,10 +83,17 @@ class Router:
             await self._world.operators.disconnect(history, None)
         if histories:
             await asyncio.wait([each.task for each in histories])
-        for task in self._tasks:
+        tasks = [*self._tasks, *self._plane._running]
+        for task in tasks:
             task.cancel()
-        await asyncio.wait(self._tasks)
+        await asyncio.wait(tasks)
         self._directory.is_cut = True
+
+    def update_weights(self, request):
+        """Start a call of UpdateWeights, and return its task. That is cancelled if the router stops."""
+        updates = WeightUpdates([self.backend], self._plane, peers=self.cluster.peers, shared=self.cluster.shared)
+        self._tasks.append(self._world.spawn(updates.serve(request, "trainer")))
+        return self._tasks[-1]
 
     def create_request(self, name, body):
         kind = VllmRequest if self._world.plan.engine == "vllm" else SglangRequest

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from kvferry.common.protocol.steps import StepMeter, StepTotals
 from kvferry.sim.model.linear import build_linear_engine
-from tests.sim.rollout import checks, fatal, model
+from tests.sim.rollout import checks, fatal, model, training_checks
 
 _LONG_PROMPT_TOKENS = 45
 
@@ -56,6 +56,7 @@ class Job:
         results: Steps, and then None or an EngineError.
         check_arrival: The plug-in's check when the scheduler gets the job. It raises EngineError to refuse it.
         check_step: Likewise for each step. It returns the plug-in's description of the step, which becomes ``computation``.
+        is_preempted: A pause has dropped its KV, which its next step computes again.
         reported_weights: The ``weights_name`` of the last step that the API server has got.
     """
 
@@ -80,6 +81,7 @@ class Job:
     has_arrived: bool = False
     has_run: bool = False
     is_aborted: bool = False
+    is_preempted: bool = False
     num_suspensions: int = 0
     num_steps: int = 0
 
@@ -133,8 +135,10 @@ class Scheduler:
         """Raises AbortedError."""
         seconds = self._time_step()
         await asyncio.sleep(seconds)
-        while self.num_hangs or self.num_pauses or (job and job.num_suspensions and not job.is_aborted):  # noqa: ASYNC110
+        while self._holds(job):  # noqa: ASYNC110
             await asyncio.sleep(seconds)
+        if control := self._instance.control:
+            await control.note_step(job)
         self.num_steps += 1
         if job and job.is_aborted:
             raise AbortedError
@@ -193,6 +197,11 @@ class Scheduler:
         for job in self.jobs:
             job.results.put_nowait(EngineError(status, message))
 
+    def _holds(self, job):
+        control = self._instance.control
+        is_suspended = job and job.num_suspensions and not job.is_aborted
+        return self.num_hangs or self.num_pauses or is_suspended or (control and control.holds(job))
+
     def _time_step(self):
         return self.slowdown * self._timing.time_step(len(self.jobs), 0)
 
@@ -230,10 +239,16 @@ class Scheduler:
             tokens = job.list_tokens(sample)
             if was_updated and job.has_run:
                 history.updates.add((sample, len(output), job.provenance[sample][-1][1], weights))
+            if job.is_preempted:
+                job.provenance[sample] = model.compute_kv(weights, job.adapter)
+                history.was_preempted = True
             kv = job.provenance[sample] = model.extend_kv(job.provenance[sample], len(tokens), weights, job.adapter)
             output.append(model.sample_token(tokens, kv, job.image, job.temperature, sample))
             finish_reason = "length" if len(output) == job.max_tokens else None
             job.results.put_nowait(Step(sample, output[-1:], finish_reason, job.weights_name, job.computation))
         job.has_run = True
+        job.is_preempted = False
+        if self._world.trainer:
+            training_checks.check_step(self._world, self._instance, history)
         if not history.request.streams:
             self._world.note_takeover(history, job.connection.attempt)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from contextlib import aclosing
 
 from msgspec.json import encode
 
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
-from tests.sim.rollout import model
+from kvferry.workers.wanted_weights import WantedWeightsMiddleware
+from tests.sim.rollout import model, training_checks
 from tests.sim.rollout.adapter import Adapter, ProvingAdapter
 from tests.sim.rollout.scheduler import AbortedError, EngineError, Job, Step
 
@@ -27,7 +29,8 @@ class Server(ABC):
         self._scheduler = instance.scheduler
         self.is_leaving = False
         self.adapter = (ProvingAdapter if instance.has_proof else Adapter)(self, instance)
-        self.app = ResumeMiddleware(self._route, self.adapter) if instance.has_plugin else self._route
+        app = self._report_weights(self._route) if instance.control else self._route
+        self.app = ResumeMiddleware(app, self.adapter) if instance.has_plugin else app
 
     @abstractmethod
     async def shut_down_as_released(self):
@@ -52,14 +55,24 @@ class Server(ABC):
     def _admit(self, job):
         """Do the engine's own last step before the scheduler gets a job. Raises EngineError."""
 
+    def _report_weights(self, app):
+        """Add the middleware that only a run with a trainer needs."""
+        return WantedWeightsMiddleware(app)
+
     def _answer_probe(self, connection):
         """Return the additional fields of the response to a router's own prompt."""
         return {}
 
     async def _route(self, scope, receive, send):
         connection = scope["connection"]
+        control = self._instance.control
         if connection.path == CHAT_PATH:
             await self._chat(connection, send)
+        elif control and (route := control.find_route(connection.path)):
+            training_checks.check_routers_call(self._world, self._instance, connection.path)
+            # The engine finishes a call whose connection has closed.
+            call = self._instance.process.start(_call_route(route, connection))
+            await _respond(send, *await asyncio.shield(call))
         elif connection.path == "/v1/completions":  # A router's canary or probe.
             await self._scheduler.wait_for_step()
             await _respond(send, 200, {"choices": [{"text": "", "finish_reason": "length"}], **self._answer_probe(connection)})
@@ -115,6 +128,8 @@ class Server(ABC):
         if stream := CURRENT.get():
             self.adapter.submit(stream, job)
         self._admit(job)
+        if self._instance.control:
+            self._instance.control.admit(job)
         self._scheduler.jobs[job] = None
 
     async def _run_prefill(self, job):
@@ -199,6 +214,13 @@ class Server(ABC):
 
     def _identify(self, job):
         return {"id": job.id, "object": "chat.completion.chunk", "created": int(self._world.now()), "model": "m"}
+
+
+async def _call_route(route, connection):
+    try:
+        return 200, await route(connection) or {}
+    except EngineError as error:
+        return error.status, _describe_error(error)
 
 
 async def _take_result(job):

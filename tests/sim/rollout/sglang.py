@@ -6,7 +6,7 @@ import asyncio
 
 from kvferry.common.protocol.trails import Feature, Offer
 from kvferry.workers.resume.middleware import CURRENT
-from tests.sim.rollout import checks
+from tests.sim.rollout import checks, weight_names
 from tests.sim.rollout.scheduler import EngineError, Kv
 from tests.sim.rollout.server import Server
 
@@ -56,11 +56,12 @@ class SglangServer(Server):
     def _get(self, path):
         instance = self._instance
         if path == "/ready":
-            return 503 if self.is_leaving or self._scheduler.num_pauses else 200, b""
+            is_paused = self._scheduler.num_pauses or (instance.control and instance.control.mode)
+            return 503 if self.is_leaving or is_paused else 200, b""
         if path == "/health":
             return 503 if self.is_leaving or instance.is_stalled else 200, b""
         if path == "/model_info":
-            why = "" if instance.knows_weights else "an update had no version"
+            why = "" if weight_names.is_known(instance.weights_name) else "an update had no version"
             return 200, {"weight_version": instance.announced_weights, "kvferry_unidentified_weights": why}
         if path == "/v1/loads":
             return 200, {"loads": [self._describe_load(rank) for rank in range(instance.settings.num_ranks)]}
@@ -76,9 +77,10 @@ class SglangServer(Server):
         }
 
     def _describe_load(self, rank):
+        control = self._instance.control
         return {
             "dp_rank": rank,
-            "timestamp": 1.0 if self._scheduler.num_hangs else self._world.now(),
+            "timestamp": 1.0 if self._scheduler.num_hangs or (control and control.is_busy) else self._world.now(),
             "num_running_reqs": self._instance.count_reported(rank),
             "num_used_tokens": self._instance.count_reported_tokens(rank),
             "max_total_num_tokens": self._instance.settings.capacity,

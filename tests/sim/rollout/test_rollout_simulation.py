@@ -7,29 +7,43 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.rollout.planted import PLANTED
+from tests.sim.rollout.planted import NEED_TRAINER, PLANTED
 
 pytestmark = pytest.mark.slow
 
 
-def simulate(*arguments):
+def simulate(*arguments, has_trainers=False):
     """Run the simulation in its own process, because it fixes the hash seed."""
-    command = [sys.executable, "-m", "tests.sim.rollout", *arguments]
+    command = [sys.executable, "-m", "tests.sim.rollout", f"--trainers={has_trainers:d}", *arguments]
     return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+
+
+def check_counts(output, min_counts):
+    for outcome, min_count in min_counts.items():
+        count = sum(map(int, re.findall(rf"(\d+) {outcome}", output)))
+        assert count >= min_count, f"the plans have become too tame: {output}"
 
 
 @pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.extended)])
 def test_rollout_invariants_hold_in_random_scenarios(first):
     done = simulate(f"--first={first}", "--seeds=100")
-    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n ARGS=--trainers=0`:\n{done.stdout}{done.stderr}"
     min_counts = dict.fromkeys(("moved", "stayed", "resumed", "router stops", "directory losses", "runs with mirrored load"), 10)
     min_counts |= {"checked for KV": 5, "optional moves": 5, "hand-offs within a pool": 100}
     min_counts |= {"changes of duty": 4, "stalled transfers": 3}
     min_counts |= {"withdrawals": 3, "requests with corrupt KV": 10}
     min_counts |= {"fatal requests stopped": 3, "refused retries": 5, "runs that must spare bystanders": 3}
-    for outcome, min_count in min_counts.items():
-        count = sum(map(int, re.findall(rf"(\d+) {outcome}", done.stdout)))
-        assert count >= min_count, f"the plans have become too tame: {done.stdout}"
+    check_counts(done.stdout, min_counts)
+
+
+@pytest.mark.parametrize(("first", "num_seeds"), [(0, 30), pytest.param(100, 100, marks=pytest.mark.extended)])
+def test_rollout_invariants_hold_while_a_trainer_updates_the_fleet(first, num_seeds):
+    done = simulate(f"--first={first}", f"--seeds={num_seeds}", has_trainers=True)
+    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n ARGS=--trainers=1`:\n{done.stdout}{done.stderr}"
+    min_counts = {"successful calls": 25, "failed calls": 5, "calls that lose their router": 2}
+    min_counts |= {"refused loads": 5, "loads that break an engine": 2, "responses that name several weights": 2}
+    min_counts |= {"runs in which the trainer calls the engines": 5, "complete answers": 200}
+    check_counts(done.stdout, min_counts)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +82,8 @@ def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_rollout_simulation_finds_an_injected_bug(name):
-    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
+    done = simulate("--first=0", "--seeds=200", f"--plant={name}", has_trainers=name in NEED_TRAINER)
+    assert "finds the planted bug" in done.stdout
 
 
 @pytest.mark.extended

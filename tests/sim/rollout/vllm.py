@@ -6,6 +6,7 @@ import asyncio
 
 from kvferry.common.protocol.engine_report import EngineReport
 from kvferry.common.protocol.trails import OTHER_SAMPLES, Feature
+from kvferry.workers.vllm.identity.status import WeightStatusMiddleware
 from tests.sim.rollout.scheduler import EngineError
 from tests.sim.rollout.server import Server
 
@@ -38,6 +39,9 @@ class VllmServer(Server):
 
     async def make_offer(self, stream, job):
         """A moving request's KV is in the prefix cache."""
+
+    def _report_weights(self, app):
+        return super()._report_weights(WeightStatusMiddleware(app, self._instance.control.read_statuses))
 
     def _get(self, path):
         if path == "/metrics":
@@ -113,6 +117,8 @@ class VllmServer(Server):
         params = job.connection.body.get("kv_transfer_params", {})
         common = await self._load(job, params)
         loaded = {int(sample): await self._load(job, own) for sample, own in params.get(OTHER_SAMPLES, {}).items()}
+        if self._instance.control and self._instance.control.holds(job):
+            await self._scheduler.wait_for_step(job)
         for sample in job.list_unfinished():
             kv = loaded.get(sample, common)
             job.received[sample] = kv if kv and not self._scheduler.find_mismatch(job, sample, kv) else None

@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 
 from tests.sim.loop import SimLoop
-from tests.sim.rollout import checks, fatal
+from tests.sim.rollout import checks, fatal, training_checks
 from tests.sim.rollout.clients import run_client
 from tests.sim.rollout.corruption import Corruption
 from tests.sim.rollout.directory import Server
@@ -21,6 +21,7 @@ from tests.sim.rollout.instance import Instance
 from tests.sim.rollout.operators import Operators
 from tests.sim.rollout.routers import Router
 from tests.sim.rollout.stalled_links import StalledLink
+from tests.sim.rollout.trainer import Trainer
 
 # This is less than the routers' idle timeout and SGLang's transfer timeout, so no request may depend on those.
 _MAX_SECONDS = 240.0
@@ -43,7 +44,8 @@ class World:
         self.loop = SimLoop(self.rng)
         self.now = self.loop.time
         self.context = Context()
-        self.has_updates = any(each.action.endswith(("weights", "checkpoint")) for each in plan.events)
+        self.trainer = Trainer(self) if plan.training else None
+        self.has_updates = bool(plan.training) or any(each.action.endswith(("weights", "checkpoint")) for each in plan.events)
         self.instances = []
         self.by_url = {}
         self.routers = []
@@ -106,23 +108,31 @@ class World:
         self.by_url[instance.url] = instance
         self.log(f"{instance.name} starts with {settings}")
 
-    async def _start_router(self, delay):
+    async def wait_for_routers(self):
+        """Return those that accept connections, once there are any."""
+        while not (running := [each for each in self.routers if not each.is_stopping]):  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        return running
+
+    async def stop_router(self, router, *, is_killed):
+        self.log(f"router {self.routers.index(router)} {'is killed' if is_killed else 'stops'}")
+        self.totals["router stops"] += 1
+        await router.stop(is_killed=is_killed)
+
+    async def start_router(self, delay):
         await asyncio.sleep(delay + self.rng.uniform(0, 0.4))
         self.routers.append(Router(self))
         self.corruption.add_router(self.routers[-1])
 
     async def _replace_router(self, at, is_killed):
         """Start a router, and stop an older one once that is ready, as a Deployment does."""
-        await self._start_router(at)
+        await self.start_router(at)
         new = self.routers[-1]
         while not new.cluster.registry.is_ready():  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         older = [each for each in self.routers[: self.routers.index(new)] if not each.is_stopping]
         if older:
-            old = self.rng.choice(older)
-            self.log(f"router {self.routers.index(old)} {'is killed' if is_killed else 'stops'}")
-            self.totals["router stops"] += 1
-            await old.stop(is_killed=is_killed)
+            await self.stop_router(self.rng.choice(older), is_killed=is_killed)
 
     async def _restart_directory(self):
         for delay, seconds in self.plan.directory_losses:
@@ -133,7 +143,7 @@ class World:
         for slot, (delay, settings) in self.plan.slots.items():
             self.spawn(self.start_instance(slot, delay, settings))
         for delay in self.plan.routers:
-            self.spawn(self._start_router(delay))
+            self.spawn(self.start_router(delay))
         for at, is_killed in self.plan.router_stops:
             self.spawn(self._replace_router(at, is_killed))
         self.spawn(self._restart_directory())
@@ -144,6 +154,10 @@ class World:
         self.operators.start()
         if self.corruption.kind == "instance":
             self.spawn(self.corruption.run())
+        if self.trainer:
+            self.spawn(training_checks.watch_updated(self))
+            await self.trainer.run()
+            await self._wait_for_convergence()
         await asyncio.wait([each.task for each in self.histories.values()], timeout=_MAX_SECONDS)
         for history in self.histories.values():
             if not history.task.done():
@@ -161,6 +175,16 @@ class World:
         self.totals["runs with a pool"] = int(self.plan.has_pool)
         self.totals["requests"] = sum(each.router is not None for each in self.histories.values())
         self.totals["complete answers"] = sum(each.answer.is_complete for each in self.histories.values())
+
+    async def _wait_for_convergence(self):
+        while not self.operators.is_idle:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        deadline = self.now() + training_checks.CONVERGENCE_SECONDS
+        while found := training_checks.list_unconverged(self):
+            if self.now() >= deadline:
+                self.report(f"no convergence: {', '.join(found)}")
+                return
+            await asyncio.sleep(1)
 
     async def _wait_for_release(self, list_held, seconds):
         deadline = self.now() + seconds
