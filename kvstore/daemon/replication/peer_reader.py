@@ -19,7 +19,6 @@ from kvferry.common.protocol.restores import PEER_READ_SECONDS, RESTORE_SECONDS
 from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
-from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.handoff.pulls import StorePull
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
@@ -51,22 +50,6 @@ _MAX_PEERS = 3
 _MAX_READS = 2 * _MAX_PEERS
 # How long an unresponsive peer is skipped as a source of blocks. If it has crashed, its directory entry can expire meanwhile.
 _COOLDOWN_SECONDS = 3.0
-# After one peer has had all of this many reads in a row, a read that follows within _STREAK_SECONDS goes straight to it.
-_MIN_STREAK = 2
-_STREAK_SECONDS = 1.0
-# For a larger read, the directory costs little, and may name more peers. The share of the pool bounds what a wrong guess evicts.
-_MAX_GUESSED_BYTES = 16 << 20
-_MAX_GUESSED_SHARE = 1 / 8
-
-
-@dataclass(frozen=True, slots=True)
-class _Streak:
-    """The number of reads in a row that ``peer`` alone has completed into ``store``, and the time of the last."""
-
-    peer: NodeInfo
-    store: Store
-    length: int
-    last_at: float
 
 
 @dataclass(slots=True)
@@ -76,8 +59,6 @@ class StripedRead:
     Attributes:
         until: Deadline of the whole read.
         unsure: The peer that may have more than it has offered. Its answer says how much, and sets ``unsure_length``.
-        is_guess: Whether the directory has not been asked, so that a peer's miss is not its fault.
-        sources: The peers that have sent blocks. Copies of this object share it.
         asked: Number of peer requests made so far.
         first_peer: The peer that delivered the first block of ``keys``, if any.
     """
@@ -88,8 +69,6 @@ class StripedRead:
     namespace: Namespace
     patience: Patience = Patience.ENGINE
     unsure: NodeInfo | None = None
-    is_guess: bool = False
-    sources: dict[NodeAddress, NodeInfo] = field(default_factory=dict)
     unsure_length: int = field(default=0, init=False)
     asked: int = field(default=0, init=False)
     first_peer: NodeInfo | None = field(default=None, init=False)
@@ -142,7 +121,6 @@ class PeerReader:
         # When the node list was last fetched for each holder that it lacked, or showed with another layout.
         self._refreshed_for: dict[NodeAddress, float] = {}
         self._distrusted_until = float("-inf")
-        self._streak: _Streak | None = None
         # The time until which each failed peer, or the directory, is skipped.
         self._cooldowns: dict[NodeAddress | str, float] = {}
 
@@ -154,20 +132,12 @@ class PeerReader:
         The first ``stored`` blocks are already cached, and are not fetched. With ``is_patient``, the read goes on for as long
         as it makes progress.
         """
-        store = self.state.generation.store
         if (len(keys) - stored) * self.costs.computing() <= READ_OVERHEAD_SECONDS or not self.lifecycle.takes_work:
             return stored
         patience = Patience.CLIENT if is_patient else Patience.ENGINE
         until = self.clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
-        reading = StripedRead(keys, stored, until, namespace, patience)
-        if (peer := self._guess_source(store, len(keys) - stored)) is not None:
-            offer = Offer(peer, len(keys), self.costs.reading(peer.address))
-            reading.stored = await self._read_offers(replace(reading, is_guess=True), [offer])
-        if reading.stored < len(keys):
-            offers, reading.unsure = await self._find_offers(keys, reading.stored, patience)
-            reading.stored = await self._read_offers(reading, offers)
-        self._update_streak(store, reading)
-        return reading.stored
+        offers, unsure = await self._find_offers(keys, stored, patience)
+        return await self._read_offers(StripedRead(keys, stored, until, namespace, patience, unsure), offers)
 
     async def find_holders(self, keys: Sequence[BlockKey]) -> list[tuple[NodeInfo, Sequence[BlockKey]]] | None:
         """Return each usable peer that has any of ``keys`` with those that it has, best peer first.
@@ -193,27 +163,6 @@ class PeerReader:
         self.stalls.suspect(peer.endpoint.tcp)
         self.lookups.misses.note(keys, MissReason.PEER_UNREACHABLE, self.clock.now(), f"{peer.address}: {error.what}")
         self._start_cooldown(peer.address, error)
-
-    def _guess_source(self, store: Store, num_blocks: int) -> NodeInfo | None:
-        """Return the peer from which to pull ``num_blocks`` without a directory lookup, if it has had all of the last reads.
-
-        Reads come in such runs, as when a client fetches a long prefix in batches. The lookup takes about as long as a small
-        pull. A wrong guess costs a round trip, and evicts blocks for nothing.
-        """
-        streak = self._streak
-        if streak is None or streak.length < _MIN_STREAK or streak.store is not store:
-            return None
-        max_blocks = min(_MAX_GUESSED_BYTES // store.layout.block_bytes, store.num_usable * _MAX_GUESSED_SHARE)
-        is_recent = self.clock.now() - streak.last_at < _STREAK_SECONDS
-        return streak.peer if is_recent and num_blocks <= max_blocks and self._is_usable(streak.peer) else None
-
-    def _update_streak(self, store: Store, reading: StripedRead) -> None:
-        before = self._streak
-        self._streak = None
-        if reading.stored == len(reading.keys) and len(reading.sources) == 1:
-            [peer] = reading.sources.values()
-            length = before.length + 1 if before is not None and before.peer.address == peer.address else 1
-            self._streak = _Streak(peer, store, length, self.clock.now())
 
     async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> int:
         """Read from the peers of ``offers`` for as long as that extends the cached prefix, and return its length."""
@@ -284,8 +233,7 @@ class PeerReader:
             num_cached = stripe.first
             detail = f"{peer}: {error.what}"
         if num_cached < stripe.end:
-            if not reading.is_guess:
-                misses.note(reading.keys[num_cached : stripe.end], why, self.clock.now(), detail)
+            misses.note(reading.keys[num_cached : stripe.end], why, self.clock.now(), detail)
             others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
             await self._read_range(reading, stripe.first, stripe.end, others)
 
@@ -316,7 +264,6 @@ class PeerReader:
                 if answer.report is None:
                     return max(0, first + min(answer.num_found, len(keys) - 1) - stripe.first)
                 self.costs.read(peer.address, reservation.num_missing, self.clock.now() - started)
-                reading.sources[peer.address] = peer
                 if peer is reading.unsure:
                     reading.unsure_length = first + min(answer.num_found, len(wanted))
             else:

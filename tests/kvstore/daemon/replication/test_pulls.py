@@ -12,7 +12,6 @@ from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.handoff import peers
 from kvferry.kvstore.daemon.handoff.pulls import MAX_KEYS, StorePull
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
@@ -66,7 +65,6 @@ async def pair(tmp_path, monkeypatch):
     monkeypatch.setattr(Engine, "try_send", try_send)
     monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # These workers compute nothing, which beats any read.
     monkeypatch.setattr(peers, "_OPENING_SECONDS", 60.0)
-    monkeypatch.setattr(peer_reader, "_STREAK_SECONDS", 60.0)
     async with (
         daemons(tmp_path, PathPolicy.TCP, "holder", "reader") as (there, here),
         Worker(there.socket_dir, worker_info()) as holder,
@@ -81,15 +79,6 @@ async def test_conversation_is_read_in_one_round_trip_and_one_write_and_the_answ
     await pair.read(KEYS[:4], 4)  # This opens the link.
     assert await pair.read((*KEYS[4:8], KEYS[30]), 4) == (4, {"directory": 1, "pull": 1, "single write": 1})
     assert await pair.read(KEYS[8:12], 2) == (4, {"directory": 1, "pull": 2, "single write": 2})
-
-
-async def test_directory_is_skipped_while_one_peer_has_every_read(pair):
-    for first in (0, 4):
-        assert (await pair.read(KEYS[first : first + 4], 4))[1]["directory"] == 1
-    assert await pair.read(KEYS[8:12], 4) == (4, {"pull": 1, "single write": 1})
-    assert await pair.read(KEYS[30:34], 0) == (0, {"pull": 1, "directory": 1})
-    assert await pair.read(KEYS[34:38], 0) == (0, {"directory": 1})
-    assert {each.outcome for each in pair.reader.reads.counts()} == {"complete"}
 
 
 async def test_pull_goes_by_rpc_if_the_channel_cannot_be_opened(pair, monkeypatch):
