@@ -60,6 +60,11 @@ class DirectoryServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
                 _registered_method=True)
+        self.LocateInTurn = channel.stream_stream(
+                '/kvferry.v1.DirectoryService/LocateInTurn',
+                request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
+                _registered_method=True)
         self.LocateEach = channel.unary_unary(
                 '/kvferry.v1.DirectoryService/LocateEach',
                 request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateEachRequest.SerializeToString,
@@ -106,6 +111,13 @@ class DirectoryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LocateInTurn(self, request_iterator, context):
+        """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LocateEach(self, request, context):
         """Return the nodes that cache any of 1 to 256 unrelated keys.
         """
@@ -138,6 +150,11 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
             ),
             'Locate': grpc.unary_unary_rpc_method_handler(
                     servicer.Locate,
+                    request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.SerializeToString,
+            ),
+            'LocateInTurn': grpc.stream_stream_rpc_method_handler(
+                    servicer.LocateInTurn,
                     request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.SerializeToString,
             ),
@@ -281,6 +298,33 @@ class DirectoryService(object):
             request,
             target,
             '/kvferry.v1.DirectoryService/Locate',
+            kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
+            kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LocateInTurn(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/kvferry.v1.DirectoryService/LocateInTurn',
             kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
             kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
             options,

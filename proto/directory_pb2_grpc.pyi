@@ -43,6 +43,8 @@ class DirectoryServiceStub:
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
     """Return the nodes that cache a prefix of a key chain."""
+    LocateInTurn: _grpc.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
+    """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
     LocateEach: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
@@ -61,6 +63,8 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
     """Return the nodes that cache a prefix of a key chain."""
+    LocateInTurn: _aio.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
+    """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
     LocateEach: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]  # type: ignore[assignment]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
@@ -106,6 +110,14 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_directory_pb2.LocateResponse, _abc.Awaitable[_directory_pb2.LocateResponse]]:
         """Return the nodes that cache a prefix of a key chain."""
+
+    @_abc_1.abstractmethod
+    def LocateInTurn(
+        self,
+        request_iterator: _MaybeAsyncIterator[_directory_pb2.LocateRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_directory_pb2.LocateResponse], _abc.AsyncIterator[_directory_pb2.LocateResponse]]:
+        """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
 
     @_abc_1.abstractmethod
     def LocateEach(

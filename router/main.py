@@ -68,6 +68,7 @@ class DirectoryService:
             (LIST_CHANGED_NODES, self._list_changed_nodes),
             (api.REPORT_INVENTORY, self.report),
             (api.LOCATE, self.locate),
+            (api.LOCATE_IN_TURN, self.locate),
             (api.LOCATE_EACH, lambda keys, _: self._directory.locate_each(keys)),
         ]
 

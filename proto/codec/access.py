@@ -48,6 +48,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DirectoryService/ListNodes": (_ADMIN, _ROUTER, _SIDECAR),
     "DirectoryService/Locate": (_ADMIN, _ROUTER, _SIDECAR),
     "DirectoryService/LocateEach": (_SIDECAR,),
+    "DirectoryService/LocateInTurn": (_SIDECAR,),
     "DirectoryService/ReportInventory": (_SIDECAR,),
     "DirectoryService/Withdraw": (_SIDECAR,),
     "LinkService/CloseProbe": (_SIDECAR,),

@@ -98,7 +98,7 @@ def _define(
     method = service.methods_by_name[name]
     request = request if isinstance(request, Wire) else derive(GetMessageClass(method.input_type), request)
     response = response if isinstance(response, Wire) else derive(GetMessageClass(method.output_type), response)
-    return Rpc(service.full_name, name, request, response, stage, method.server_streaming)
+    return Rpc(service.full_name, name, request, response, stage, method.server_streaming, method.client_streaming)
 
 
 OPEN_GRANT = _define(_DAEMON, "OpenGrant", messages.OPEN_GRANT, Ticket, Stage.GRANT)
@@ -169,4 +169,5 @@ WITHDRAW = _define(_DIRECTORY, "Withdraw", NodeAddress, control.Empty)
 LIST_NODES = _define(_DIRECTORY, "ListNodes", control.Empty, messages.NODES)
 REPORT_INVENTORY = _define(_DIRECTORY, "ReportInventory", messages.REPORT_INVENTORY, InventoryDigest)
 LOCATE = _define(_DIRECTORY, "Locate", messages.LOCATE, tuple[Replica, ...])
+LOCATE_IN_TURN = _define(_DIRECTORY, "LocateInTurn", messages.LOCATE, tuple[Replica, ...])
 LOCATE_EACH = _define(_DIRECTORY, "LocateEach", values.LOCATE_EACH, tuple[Holder, ...])

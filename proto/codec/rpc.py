@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -89,6 +89,9 @@ _MAX_CONNECTION_AGE_MS = 300_000
 # Where connections are limited, one that never completes its handshake must not count for gRPC's default of two minutes.
 _HANDSHAKE_MS = 10_000
 
+STREAM_SECONDS = 60.0
+"""How long a stream of calls lasts. A caller is authorized only when it opens one."""
+
 ROUTE_KEY = "kvferry-route-bin"
 _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
 _guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
@@ -96,12 +99,13 @@ _guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
 
 @dataclass(frozen=True, slots=True)
 class Rpc(Generic[Q, A]):
-    """The definition of a unary or server-streaming method.
+    """The definition of a method.
 
     Attributes:
         service: The fully qualified service name.
         stage: The request stage to report in errors.
         streams_out: Whether the server streams its responses.
+        streams_in: Whether the caller streams its requests too. The handler is unary, and answers each of them in turn.
     """
 
     service: str
@@ -110,6 +114,7 @@ class Rpc(Generic[Q, A]):
     response: Wire[A]
     stage: Stage | None = None
     streams_out: bool = False
+    streams_in: bool = False
 
     @property
     def path(self) -> str:
@@ -336,6 +341,21 @@ def serve(
         except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
 
+    async def in_turn(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + STREAM_SECONDS
+        try:
+            peer = str(context.peer())
+            call = Call(context, guard.authorize(rpc.path, context, peer) if guard else "")
+            with places.taken(peer), suppress(grpc.aio.InternalError):  # gRPC raises it if the caller has gone.
+                while isinstance(raw := await context.read(), bytes) and loop.time() < deadline:
+                    response = await handler(_read(rpc.request, raw, rpc.method, "caller"), call)
+                    await context.write(rpc.response.write(response))
+        except Exception as error:  # noqa: BLE001 - converted to the call's status
+            await _abort(context, rpc, error, refused)
+
+    if rpc.streams_in:
+        return grpc.stream_stream_rpc_method_handler(in_turn, response_serializer=_serialize)
     if rpc.streams_out:
         return grpc.stream_stream_rpc_method_handler(streaming, response_serializer=_serialize)
     return grpc.stream_unary_rpc_method_handler(unary, response_serializer=_serialize)

@@ -114,6 +114,7 @@ class SecureChannel:
 
     unary_unary = partialmethod(_prepare, "unary_unary")
     unary_stream = partialmethod(_prepare, "unary_stream")
+    stream_stream = partialmethod(_prepare, "stream_stream")
 
     def _connect(self, role: PeerRole) -> _Connection:
         if self._is_closed:

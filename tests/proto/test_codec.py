@@ -158,7 +158,7 @@ def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_defi
         descriptor = service.methods_by_name[method.method]
         assert descriptor.input_type is method.request.message.DESCRIPTOR
         assert descriptor.output_type is method.response.message.DESCRIPTOR
-        assert (descriptor.client_streaming, descriptor.server_streaming) == (False, method.streams_out)
+        assert (descriptor.client_streaming, descriptor.server_streaming) == (method.streams_in, method.streams_out)
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ async def directory_server(path: FilePath, *, knows_blocks: bool = False) -> Asy
     """An embedded directory served on a unix socket, as a router does; of nodes alone, unless it ``knows_blocks`` too."""
     directory = EmbeddedDirectory(SystemClock())
     handlers = DirectoryService(directory).handlers()
-    of_nodes = [handler for handler in handlers if handler[0] not in (api.REPORT_INVENTORY, api.LOCATE)]
+    of_nodes = [handler for handler in handlers if handler[0] not in (api.REPORT_INVENTORY, api.LOCATE, api.LOCATE_IN_TURN)]
     server = await rpc.new_server([handlers if knows_blocks else of_nodes])
     rpc.bind(server, f"unix:{path}")
     await server.start()

@@ -13,6 +13,7 @@ from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryRepor
 from kvferry.kvstore.directory.placements import Holder
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.call_stream import CallStream
 from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.types import NodeAddress
 
@@ -28,10 +29,14 @@ class ClosableDirectory(Directory, Protocol):
 
 
 class GrpcDirectory:
-    """A DirectoryService client for ``unix:PATH`` or ``HOST:PORT``. ``call_seconds`` is the timeout of each call."""
+    """A DirectoryService client for ``unix:PATH`` or ``HOST:PORT``. ``call_seconds`` is the timeout of each call.
 
-    def __init__(self, target: str, call_seconds: float = _CALL_SECONDS) -> None:
+    With ``keeps_stream``, prefixes are looked up on a long-lived stream, which is faster.
+    """
+
+    def __init__(self, target: str, call_seconds: float = _CALL_SECONDS, *, keeps_stream: bool = False) -> None:
         self._channel = rpc.connect(target)
+        self._lookups = CallStream(self._channel, api.LOCATE_IN_TURN) if keeps_stream else None
         self._peer = f"directory at {target}"
         self._call_seconds = call_seconds
         self._listing = Listing()
@@ -66,6 +71,8 @@ class GrpcDirectory:
         return await rpc.call(self._channel, api.REPORT_INVENTORY, report, self._call_seconds, self._peer)
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
+        if self._lookups and (found := await self._lookups.try_call(keys, self._call_seconds, self._peer)) is not None:
+            return found
         return await rpc.call(self._channel, api.LOCATE, keys, self._call_seconds, self._peer)
 
     async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
@@ -82,7 +89,7 @@ def open_directory(target: str) -> ClosableDirectory:
             raise ConfigError(
                 f"--directory cannot be {redact(target)!r}", hint="Write unix:PATH, HOST:PORT or redis://HOST:PORT."
             )
-        return GrpcDirectory(target)
+        return GrpcDirectory(target, keeps_stream=True)
     try:
         # The redis package is optional, so import it only when needed.
         from kvferry.kvstore.redis_directory import RedisDirectory
