@@ -158,11 +158,16 @@ class PeerReader:
         sources = await self._find_sources(self.describe(), locate, is_patient=True) if self.lifecycle.takes_work else []
         return [(info, held[info.address]) for info, _ in sources] if is_supported else None
 
-    def note_timeout(self, peer: NodeInfo, keys: Sequence[BlockKey], error: DeadlineExceededError) -> None:
+    def note_failure(self, peer: NodeInfo, keys: Sequence[BlockKey], error: KvferryError) -> None:
         """Skip a peer for a while, because it has not delivered ``keys``."""
-        self.stalls.suspect(peer.endpoint.tcp)
-        self.lookups.misses.note(keys, MissReason.PEER_UNREACHABLE, self.clock.now(), f"{peer.address}: {error.what}")
+        if isinstance(error, DeadlineExceededError):
+            self.stalls.suspect(peer.endpoint.tcp)
+        why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
+        self.lookups.misses.note(keys, why, self.clock.now(), f"{peer.address}: {error.what}")
         self._start_cooldown(peer.address, error)
+
+    def _note_stale(self, peer: NodeInfo, keys: Sequence[BlockKey]) -> None:
+        self.lookups.misses.note(keys, MissReason.STALE_INDEX, self.clock.now(), f"the directory listed it on {peer.address}")
 
     async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> int:
         """Read from the peers of ``offers`` for as long as that extends the cached prefix, and return its length."""
@@ -212,30 +217,25 @@ class PeerReader:
         ``offers`` says how many of the prompt's blocks each peer has.
         """
         started = self.clock.now()
-        misses = self.lookups.misses
         if reading.until - started < reading.patience.compute_timeout() or reading.asked >= _MAX_READS:
             return
         reading.asked += 1
-        peer = stripe.peer.address
-        why = MissReason.STALE_INDEX
+        peer = stripe.peer
         try:
-            is_current = await self.gate.require_source(stripe.peer, reading.namespace)
+            is_current = await self.gate.require_source(peer, reading.namespace)
             num_cached = stripe.first + await self._read(reading, stripe, is_current=is_current)
-            detail = f"the directory listed it on {peer}"
+            if num_cached == stripe.end:
+                return
+            self._note_stale(peer, reading.keys[num_cached : stripe.end])
         except OutOfBlocksError:  # Stop reading from peers, because other local requests have taken the free blocks.
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
-                self.stalls.suspect(stripe.peer.endpoint.tcp)
-                self.costs.read(peer, stripe.end - stripe.first, self.clock.now() - started)
-            self._start_cooldown(peer, error)
-            why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
+                self.costs.read(peer.address, stripe.end - stripe.first, self.clock.now() - started)
+            self.note_failure(peer, reading.keys[stripe.first : stripe.end], error)
             num_cached = stripe.first
-            detail = f"{peer}: {error.what}"
-        if num_cached < stripe.end:
-            misses.note(reading.keys[num_cached : stripe.end], why, self.clock.now(), detail)
-            others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
-            await self._read_range(reading, stripe.first, stripe.end, others)
+        others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is peer else one for one in offers]
+        await self._read_range(reading, stripe.first, stripe.end, others)
 
     async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
         """Fetch a range of blocks from a peer, all or none, and return how many of its leading blocks the peer has.
@@ -314,20 +314,13 @@ class PeerReader:
 
     async def _count_blocks(self, peer: NodeInfo, keys: Sequence[BlockKey], stored: int, listed: int, patience: Patience) -> int:
         """Ask a peer how far its match goes, which the directory has promised up to ``listed``. A failure returns ``stored``."""
-        why = MissReason.STALE_INDEX
-        detail = f"the directory listed it on {peer.address}"
         try:
             answer = await self.puller.ask(peer.control, StorePull(patience.compute_timeout(), tuple(keys[stored:])), patience)
-            length = min(stored + answer.num_found, len(keys))
         except KvferryError as error:
-            if isinstance(error, DeadlineExceededError):
-                self.stalls.suspect(peer.endpoint.tcp)
-            self._start_cooldown(peer.address, error)
-            why = MissReason.PEER_UNREACHABLE
-            detail = f"{peer.address}: {error.what}"
-            length = stored
-        if length < listed:
-            self.lookups.misses.note(keys[length:listed], why, self.clock.now(), detail)
+            self.note_failure(peer, keys[stored:listed], error)
+            return stored
+        length = min(stored + answer.num_found, len(keys))
+        self._note_stale(peer, keys[length:listed])
         return length
 
     async def _find_sources(

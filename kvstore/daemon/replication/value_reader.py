@@ -62,7 +62,7 @@ class ValueReader:
             try:
                 await self._read(peer, held, namespace, max_blocks)
             except DeadlineExceededError as error:
-                self.peers.note_timeout(peer, held, error)
+                self.peers.note_failure(peer, held, error)
             except KvferryError as error:
                 if isinstance(error, PeerUnavailableError):
                     self.reads.failed(error.reason)
