@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvferry import security
-from kvferry.common import logs
+from kvferry.common import logs, tracing
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Ticket
@@ -139,7 +139,8 @@ class Peers:
         if peer.channel is None or not peer.channel.is_open or not peer.serves_pulls:
             return None
         number = next(self._numbers)
-        call = PullCall(number, route, pull, ticket.grant, encode_pool(ticket)) if ticket else PullCall(number, route, pull)
+        pool = encode_pool(ticket) if ticket else b""
+        call = PullCall(number, route, pull, ticket.grant if ticket else None, pool, tracing.get_headers() or None)
         answered: asyncio.Future[PullAnswer] = self._loop.create_future()
         peer.pulls[number] = answered
         peer.channel.send([call])

@@ -17,6 +17,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvferry.common import tracing
 from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -64,13 +65,14 @@ class StorePull(Struct, frozen=True, omit_defaults=True):
 
 
 class PullCall(Message, frozen=True, tag=40):
-    """Carries a pull to the pool ``route`` of a sidecar. The other fields are those of a hand-off's ``Call``."""
+    """Carries a pull to the pool ``route`` of a sidecar. ``trace`` has W3C headers, and the rest is as in ``Call``."""
 
     id: int
     route: str
     pull: StorePull
     grant: Grant | None = None
     pool: bytes = b""
+    trace: dict[str, str] | None = None
 
 
 class PullAnswer(Message, frozen=True, tag=41):
@@ -133,7 +135,8 @@ class ServedPulls:
         try:
             _validate(call.pull)
             ticket = join_ticket(call.grant, call.pool) if call.grant else None
-            reply(await self._serve(call.route, call.pull, ticket, reply))
+            with tracing.start_server("Pull", call.trace, {}) if call.trace else tracing.NO_SPAN:
+                reply(await self._serve(call.route, call.pull, ticket, reply))
         except KvferryError as error:
             reply(PullAnswer(error=error))
         except Exception as error:  # The peer waits for an answer, whatever has failed.

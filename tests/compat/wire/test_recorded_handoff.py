@@ -10,6 +10,7 @@ from kvferry.control import Piece, Receive
 from kvferry.errors import Stage, StaleGrantError, Where
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
 from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, PullCall
 from kvferry.proto.codec.handoff import decode_ticket, encode_pool
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.channel import _get_decoder, encode_frames
@@ -18,7 +19,7 @@ from kvferry.types import Path as DataPath
 from tests.compat.wire.messages import LAYOUT
 
 FOLDER = Path(__file__).parent / "recorded_handoff"
-KINDS = m.FromRank | m.ToRank | m.Hello | m.Call | m.Ping
+KINDS = m.FromRank | m.ToRank | m.Hello | m.Call | m.Ping | PullCall | PullAnswer
 NODE = NodeAddress("decode-0", "0123456789abcdef")
 TICKET = Ticket(
     Grant(1 << 60, 5, "r", (3, 1), 32, 16, 2),

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvferry.common import tracing
 from kvferry.config import PathPolicy
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.handoff import peers
@@ -121,3 +122,13 @@ async def test_bad_long_and_stalled_pulls_leave_the_channel_open(pair, monkeypat
     await eventually(has_ended, "cancelled at the source")
     await caller.close()
     await channels.close()
+
+
+async def test_source_continues_the_readers_trace(pair, monkeypatch):
+    headers = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    spans = []
+    monkeypatch.setattr(tracing, "start_server", lambda name, parent, _: spans.append((name, parent)) or tracing.NO_SPAN)
+    await pair.read(KEYS[:4], 4)
+    monkeypatch.setattr(tracing, "get_headers", lambda: headers)
+    await pair.read(KEYS[4:8], 4)
+    assert spans == [("Pull", headers)]
