@@ -793,6 +793,7 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "retire_head": "deleter.retire_head",
         }
     },
+    "kvferry.kvstore.daemon.replication.peer_reader": {"PeerReader": {"note_timeout": "note_failure"}},
     "kvferry.kvstore.daemon.transfers.incoming": {
         "IncomingTransfers": {
             "await_quiescence": "kvferry._released.engine_handlers:await_quiescence",
