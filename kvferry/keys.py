@@ -137,6 +137,7 @@ def is_derived(value: str) -> bool:
     return "~" in value and _DERIVED.fullmatch(value) is not None
 
 
+@lru_cache(maxsize=1024)
 def get_tenant(namespace: Namespace) -> Namespace:
     """Return the name that quotas, bandwidth weights and usage apply to: NAME for ``NAME~HASH``, otherwise the namespace."""
     return Namespace(unquote(namespace.rpartition("~")[0]) or namespace) if is_derived(namespace) else namespace

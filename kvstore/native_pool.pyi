@@ -9,11 +9,11 @@ import numpy.typing as npt
 
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.holds import Hold
-from kvferry.kvstore.order.changes import LogIndex
+from kvferry.kvstore.order.changes import ChangeLog
 from kvferry.kvstore.pool import key_map
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import FoundValues
-from kvferry.types import BlockId
+from kvferry.types import BlockId, OwnerId
 
 IS_AVAILABLE: bool
 
@@ -22,10 +22,25 @@ _Keys: TypeAlias = Iterable[BlockKey]
 _Anchors: TypeAlias = dict[BlockKey, BlockKey]
 
 # Does kvferry.keys.hash_names, and overwrites each result with ``marker`` from its ninth byte on.
-def hash_names(seed: bytes, names: Iterable[str | bytes], marker: bytes, /) -> list[BlockKey]: ...
+def hash_names(seed: bytes, names: Iterable[str | bytes], marker: bytes, outer_seed: bytes, /) -> list[BlockKey]: ...
+
+# Reads a LeaseValuesRequest with only_sizes, or a ReserveValuesRequest with kept_seconds. Returns the request, its owner, its
+# namespace and a key with each marker of its heads, or None if the message is invalid or unusual.
+def read_lookup(message: bytes, is_put: bool, /) -> tuple[object, OwnerId, Namespace, tuple[BlockKey, ...]] | None: ...
+
+# Reads a LeaseValuesResponse. Returns None unless it has only sizes.
+def read_sizes(message: bytes, /) -> list[int] | None: ...
 
 # Returns the stamp of each value's latest change in any of the logs, or 0.
-def find_changes(heads: _Keys, logs: Sequence[LogIndex], /) -> list[int]: ...
+def find_changes(heads: _Keys, logs: Sequence[ChangeLog], /) -> list[int]: ...
+def write_values(
+    pool: npt.NDArray[np.uint8],
+    block_bytes: int,
+    blocks: Sequence[BlockId],
+    values: Sequence[tuple[BlockKey, Sequence[npt.NDArray[np.uint8]], int, bytes, bool]],
+    nonce: bytes,
+    /,
+) -> None: ...
 def scatter_values(
     pool: npt.NDArray[np.uint8],
     block_bytes: int,
@@ -110,14 +125,15 @@ class Table:
         block_bytes: int,
         max_blocks: int,
         min_stamp: int,
-        logs: Sequence[LogIndex],
+        logs: Sequence[ChangeLog],
         skipped: _Keys,
         /,
     ) -> FoundValues | None: ...
-    # Shares and releases the whole values that this table has found. Returns their keys that the hit predictor follows.
-    def use_values(
-        self, found: FoundValues, namespace: Namespace, tenant: Namespace, retained_until: float, now: float, /
-    ) -> list[BlockKey]: ...
+    # The arguments begin with the items of a LookupQuery. The result has the items of a LookupAnswer, the found keys that the hit
+    # predictor follows, and whether the blocks are retained.
+    def answer_lookup(self, *query: object) -> tuple[bytes, int, list[BlockKey], list[BlockKey], bool] | None: ...
+    # Does BlockPool.evict_values().
+    def evict_values(self, message: bytes, /) -> tuple[bytes, list[BlockKey]] | None: ...
 
     # The following methods scan the table. A parent is listed with the range that has its newest child.
     def list_keys(

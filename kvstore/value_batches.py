@@ -6,9 +6,11 @@ once it has released its blocks. No caller thus waits for blocks while it holds 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.value_heads import count_blocks
 from kvferry.types import BlockId, OwnerId
 
 MAX_VALUES = 256
@@ -18,6 +20,8 @@ MAX_VALUES = 256
 MISSING = -1
 DEFERRED = -2
 EXISTS = -3
+KEPT = -4
+"""The value exists and is whole. Only a request with ``kept_seconds`` can get this code, and then for all of its values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,3 +78,19 @@ class DeletedValues:
 
     found: bytes
     is_done: bool
+
+
+def plan_reservation(sizes: Sequence[int], exist: Sequence[bool], room: int, block_bytes: int) -> tuple[tuple[int, ...], int]:
+    """Return the size or the code of each value, and the number of blocks to allocate. Only one value may exceed ``room``."""
+    results = []
+    num_blocks = 0
+    for nbytes, exists in zip(sizes, exist, strict=True):
+        num_needed = count_blocks(nbytes, block_bytes)
+        if exists:
+            results.append(EXISTS)
+        elif num_blocks and num_blocks + num_needed > room:
+            results.append(DEFERRED)
+        else:
+            results.append(nbytes)
+            num_blocks += num_needed
+    return tuple(results), num_blocks

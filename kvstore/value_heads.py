@@ -13,6 +13,7 @@ import hashlib
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -142,6 +143,21 @@ def read_keys(
     return nbytes, _hash_keys(head, nonce, num_blocks) if num_blocks <= max_blocks else ()
 
 
+def read_chains(
+    memory: memoryview, heads: Sequence[BlockKey], blocks: Sequence[BlockId], block_bytes: int
+) -> dict[BlockKey, tuple[int, tuple[BlockKey, ...]]]:
+    """Return where each of the values that fill ``blocks`` starts, and its keys. Raises ProtocolError for a wrong header."""
+    chains = {}
+    start = 0
+    for head in heads:
+        keys = read_keys(memory, head, blocks[start], block_bytes, len(blocks) - start)[1] if start < len(blocks) else ()
+        if not keys:
+            raise ProtocolError("the values cannot be committed", why="the caller needs more blocks than it holds")
+        chains[head] = start, keys
+        start += len(keys)
+    return chains
+
+
 def mark_head(key: BlockKey, marker: bytes) -> BlockKey:
     return BlockKey(key[:_MARKER_START] + marker + key[_MARKER_END:])
 
@@ -150,17 +166,30 @@ def get_marker(key: BlockKey) -> bytes:
     return key[_MARKER_START:_MARKER_END]
 
 
-def sample_markers(keys: Sequence[BlockKey]) -> Iterable[BlockKey]:
+def sample_markers(keys: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
     """Return one of ``keys`` for each marker among them."""
     if len(keys) < 2:
-        return keys
+        return tuple(keys)
     joined = b"".join(keys)
     # Most batches have one marker, which this finds out without a step for each key.
     if len(joined) == len(keys) * KEY_BYTES:
         markers = memoryview(joined).cast("I")[_MARKER_START // MARKER_BYTES :: KEY_BYTES // MARKER_BYTES]
         if markers.tobytes() == get_marker(keys[0]) * len(keys):
-            return keys[:1]
-    return {key[_MARKER_START:_MARKER_END]: key for key in keys}.values()
+            return (keys[0],)
+    return tuple({key[_MARKER_START:_MARKER_END]: key for key in keys}.values())
+
+
+def split_keys(joined: bytes | bytearray) -> list[BlockKey]:
+    keys: list[BlockKey] = np.frombuffer(joined, f"V{KEY_BYTES}").tolist()
+    return keys
+
+
+def count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
+    """Count the distinct block keys in the buffers ``found``, excluding those in ``kept``.
+
+    Only the first eight bytes of each key are compared, which is enough to tell keys apart.
+    """
+    return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:
@@ -191,6 +220,17 @@ def read_versions(arena: npt.NDArray[np.uint8], layout: Layout, blocks: Sequence
         magic, stamp, alias, is_immutable = _VERSION.unpack_from(memory, block * block_bytes)
         versions.append(Version(stamp, None if alias == _NO_ALIAS else alias, is_immutable) if magic == HEAD_MAGIC else None)
     return versions
+
+
+def select_older(
+    arena: npt.NDArray[np.uint8], block_bytes: int, heads: Sequence[BlockKey], blocks: Sequence[BlockId | None], stamp: int
+) -> list[BlockKey]:
+    """Return the heads that have a block, and whose values were put before ``stamp``."""
+    if None in blocks:
+        heads = [head for head, block in zip(heads, blocks, strict=True) if block is not None]
+        blocks = [block for block in blocks if block is not None]
+    stamps = np.ndarray((len(arena) // block_bytes,), "<u8", arena, _STAMP_START, (block_bytes,))
+    return list(compress(heads, (stamps[np.array(blocks, np.int64)] < stamp).tolist()))
 
 
 def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, stamp: int) -> None:

@@ -18,8 +18,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore import native_pool
 
 Rows = npt.NDArray[np.int64]
-LogIndex = tuple[mmap.mmap, memoryview, int]
-"""A log's entries, its hash buckets and its end, with which the native core does :meth:`ChangeLog.find`."""
 
 STAMP = 2
 ROW_WORDS = 3
@@ -63,6 +61,7 @@ class ChangeLog:
     count from 1. For lookups by key, each entry links to the previous one in its hash bucket, until that one is overwritten.
 
     Attributes:
+        index: The entries and the hash buckets, with which the native core does :meth:`find`.
         end: The position of the next change.
         own_end: The position after this sidecar's newest change.
         own_start: The position after this sidecar's newest overwritten change.
@@ -91,6 +90,7 @@ class ChangeLog:
         self._memory = mmap.mmap(-1, capacity * _ENTRY.size, mmap.MAP_PRIVATE)
         self._entries = np.frombuffer(self._memory, np.int64).reshape(capacity, -1)
         self._buckets = memoryview(mmap.mmap(-1, capacity * 8, mmap.MAP_PRIVATE)).cast("q")
+        self.index = (self._memory, self._buckets)
 
     @property
     def start(self) -> int:
@@ -118,9 +118,6 @@ class ChangeLog:
                 return entry[STAMP]
             position = entry[_PREVIOUS]
         return 0
-
-    def get_index(self) -> LogIndex:
-        return self._memory, self._buckets, self.end
 
     def append(self, head: BlockKey, stamp: int, origin: int) -> None:
         """Add a put or delete, which must be later than any change that the log has for the same value."""
@@ -226,7 +223,7 @@ class ChangeLog:
 def find_latest(logs: Sequence[ChangeLog], heads: Sequence[BlockKey]) -> list[int]:
     """Return the stamp of each value's latest change in any of ``logs``, or 0."""
     if native_pool.IS_AVAILABLE:
-        return native_pool.find_changes(heads, [log.get_index() for log in logs])
+        return native_pool.find_changes(heads, logs)
     return [max((log.find(head) for log in logs), default=0) for head in heads]
 
 

@@ -6,7 +6,7 @@ The record of an erase is called a *floor*. It has a timestamp, and data stored 
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from operator import itemgetter
@@ -18,6 +18,8 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.value_heads import get_marker
 
 KEPT = Struct("<16sQ")
+_NEVER = (1 << 64) - 1  # No stamp is later.
+_MAX_SAFE_STAMPS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +109,7 @@ class Floors:
         self._cutoffs: dict[Scope, int] = {}
         self._by_marker: dict[bytes, Floor] = {}
         self._by_owner: dict[tuple[str, int | None], Floor] = {}
+        self._safe_stamps: dict[tuple[object, ...], int] = {}  # The latest results of find_safe_stamp().
 
     def __len__(self) -> int:
         return len(self._floors)
@@ -184,6 +187,25 @@ class Floors:
         stamp = 0
         for floor in self.select(weights, tenant, root):
             stamp = max(stamp, floor.get_stamp(root) if root else floor.stamp)
+        return stamp
+
+    def find_safe_stamp(self, weights: str, tenant: int, heads: tuple[BlockKey, ...], erased: Collection[Scope]) -> int:
+        """Return the stamp from which on no floor makes a value stale that has the marker of one of ``heads``. Event loop only.
+
+        The floors of the ``erased`` scopes also depend on when a block was cached, so no stamp is safe from those.
+        """
+        if not self._floors:
+            return 0
+        question = (self.version, weights, tenant, heads, len(erased))
+        if (stamp := self._safe_stamps.get(question)) is not None:
+            return stamp
+        stamp = _NEVER if erased and not tenant else 0  # Without a namespace, each block may have another tenant.
+        for head in heads:
+            for floor in self.select(weights, tenant, head):
+                stamp = max(stamp, _NEVER if floor.scope in erased else floor.stamp)
+        if len(self._safe_stamps) == _MAX_SAFE_STAMPS:
+            self._safe_stamps.clear()
+        self._safe_stamps[question] = stamp
         return stamp
 
     def find_cutoff(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:

@@ -42,7 +42,7 @@ from kvferry.kvstore.pool.object_table import ObjectTable
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.table import BlockTable
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS, Tree
-from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.node import Holding
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -57,6 +57,9 @@ _MAX_EXTRA_EVICTIONS = 1024
 # A new block is protected from eviction until this fraction of the pool has been evicted, which gives the disk or object tier
 # time to copy it. The protection is extended for a write-back tier, because that starts its copies later.
 _COPY_WINDOW_FRACTION = 1 / 4
+
+# Lookups of values advance the pool's clock only in steps of this size, at which the policy and the predictor count them.
+_MAX_LOOKUP_LAG_SECONDS = 0.005
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
 """An empty record of held blocks, which is the default when an unknown owner (such as a request) is looked up."""
@@ -360,12 +363,21 @@ class BlockPool:
         """Find values without holding them. Raises ProtocolError if a head is another kind of block."""
         return self._table.find_values(query)
 
-    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float) -> None:
-        """Do what a read of the whole values of ``found`` does: count a lookup and a hit, and retain them for some time."""
-        self.policy.expect_values()
-        sampled = self._table.use_values(found, namespace, retention_seconds, self._now)
-        self.predictor.count_sampled(sampled, found.num_blocks, found.num_blocks, self._now)
-        self._table.enforce_quota(namespace, 0)
+    def answer_lookup(self, query: LookupQuery, now: float) -> LookupAnswer | None:
+        """Answer a lookup of values in one step, and count a hit on the whole ones and retain them, as a read would.
+
+        Do nothing and return None if a value may be stale, if the lookup needs a restore, or if the native core is not in use.
+        """
+        if now - self._now > _MAX_LOOKUP_LAG_SECONDS:
+            self.pass_time(now)
+        return self._table.answer_lookup(query, self._now)
+
+    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
+        """Evict the values of an encoded DeleteValuesRequest, and return the encoded response and their heads.
+
+        Do nothing and return None if one is in use or has a hard pin, if the message is invalid, or without the native core.
+        """
+        return self._table.evict_values(message)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
         """Protect the newest blocks from eviction, so that there is time to copy them to disk or object storage.

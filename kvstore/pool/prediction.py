@@ -113,7 +113,7 @@ class HitPredictor:
 
         This is for blocks whose presence does not depend on the pool's size, such as pinned and deleted ones.
         """
-        if rows := [self._row_of[key] for key in keys if key in self._row_of]:
+        if rows := [self._row_of[key] for key in dict.fromkeys(keys) if key in self._row_of]:
             self._drop_rows(rows)
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:

@@ -12,13 +12,12 @@ from collections.abc import Callable, Collection, Container, Sequence
 from typing import Any, Literal
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.hold_steps import HoldState
 from kvferry.kvstore.holds import Block, Hold
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.tree import Tree
-from kvferry.kvstore.pool.values import FoundValues, ValueQuery, find_values
+from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery, find_values
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -128,13 +127,13 @@ class BlockTable(ABC):
         If ``namespace`` is not empty, the blocks count toward its quota from now on.
         """
 
-    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float, now: float) -> list[BlockKey]:
-        """Share and release the whole values of ``found``, and return the result of :meth:`select_sampled` for their keys."""
-        keys = [key for chain in found.whole for key in chain if key in self.tree.stored]
-        blocks = [self.tree.stored[key].id for key in keys]
-        self.share(blocks, 0, namespace, counts=True)
-        self.release(Hold(now, len(blocks), blocks, {}, [*keys], HoldState.BOUND, namespace, None, retention_seconds), now)
-        return self.select_sampled(tuple(keys))
+    def answer_lookup(self, query: LookupQuery, now: float) -> LookupAnswer | None:
+        """Do :meth:`BlockPool.answer_lookup`, which only the native core can."""
+        return None
+
+    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
+        """Do :meth:`BlockPool.evict_values`, which only the native core can."""
+        return None
 
     @abstractmethod
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvferry.keys import BlockKey
-from kvferry.kvstore.order.changes import LogIndex
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.order.changes import ChangeLog
 from kvferry.kvstore.value_batches import DEFERRED, MISSING
 from kvferry.kvstore.value_heads import count_blocks, read_keys
 from kvferry.types import BlockId
@@ -31,7 +31,7 @@ class ValueQuery(NamedTuple):
     block_bytes: int
     max_blocks: int
     min_stamp: int
-    logs: Sequence[LogIndex]
+    logs: Sequence[ChangeLog]
     skipped: Collection[BlockKey]
 
 
@@ -54,6 +54,17 @@ class FoundValues:
     absent: list[BlockKey] = field(default_factory=list)
     partial: list[BlockKey] = field(default_factory=list)
     suspects: list[BlockKey] = field(default_factory=list)
+
+
+LookupQuery = tuple[object, memoryview, int, int, int, Sequence[ChangeLog], float, Callable[[list[BlockKey]], bool], Namespace]
+"""A request of ``native_pool.read_lookup``, followed by the fields of a :class:`ValueQuery` from ``memory`` to ``logs``, the
+longest retention in seconds, a function that says whether another tier may have any of some absent heads, and the tenant.
+
+It is a plain tuple, because a class would cost each lookup a call.
+"""
+
+LookupAnswer = tuple[bytes, int, list[BlockKey]]
+"""The encoded response to a lookup, the number of blocks that it found, and the heads that it reports as missing."""
 
 
 def find_values(

@@ -17,7 +17,7 @@ import math
 import socket
 import struct
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -74,6 +74,8 @@ _METHODS = _STORE_METHODS | _BATCH_METHODS | _CONTEXT_METHODS
 _VALUE_METHODS = frozenset(each.method for each in (*_BATCH_METHODS.values(), api.DELETE_BLOCKS, api.PROBE_BLOCKS))
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
+_HEADER_BYTES = _HEADER.size
+_TIMEVAL = struct.Struct("ll")
 _CONTEXT = struct.Struct("<dHH")  # The fields are the timeout, and the sizes of the route and trace headers that follow.
 _MAX_PAYLOAD_BYTES = 4 << 20
 _MAX_ROUTE_BYTES = 4096
@@ -89,6 +91,9 @@ class _Tag(IntEnum):
 
 
 _KNOWN_TAGS = frozenset((*_METHODS, *_Tag))
+# Reading a member from its enum would take a noticeable part of a short call.
+_RESULT = int(_Tag.RESULT)
+_NO_SIGNAL = int(socket.MSG_NOSIGNAL)
 
 
 def has_tag(method: rpc.Rpc[Any, Any], *, batches_values: bool = False) -> bool:
@@ -145,6 +150,11 @@ class _Frames(asyncio.BufferedProtocol):
         return self._received
 
     def buffer_updated(self, nbytes: int) -> None:
+        if not self._buffer:  # Most reads are exactly one frame, which need not pass through the buffer.
+            size, number, tag = _HEADER.unpack_from(self._received)
+            if nbytes == _HEADER_BYTES + size and tag in _KNOWN_TAGS:
+                self._on_frame(number, tag, self._received[_HEADER_BYTES:nbytes].tobytes())
+                return
         self._buffer += self._received[:nbytes]
         while len(self._buffer) >= _HEADER.size:
             size, number, tag = _HEADER.unpack_from(self._buffer)
@@ -298,23 +308,45 @@ class BlockingChannel:
         except OSError as error:
             raise PeerUnavailableError(f"cannot connect to the pool at {socket_dir}", why=str(error)) from error
 
-    def call(self, method: rpc.Rpc[Any, A], request: object, seconds: float) -> A:
-        """Make a call. After a TimeoutError or an interrupt, the call goes on, and the next one skips its response."""
-        if seconds != self._seconds:
-            self._socket.settimeout(seconds)
-            self._seconds = seconds
-        self._number += 1
-        self._send(self._number, method, request)
-        number = 0
-        while number != self._number:
-            number, tag, payload = self._receive(method)
-        if tag == _Tag.ERROR:
-            raise _read(_ERROR, payload)
-        return _read(method.response, payload)
+    def exchange(self, method: rpc.Rpc[Any, Any], request: bytes, seconds: float) -> bytes:
+        """Make a call with encoded messages.
+
+        After a TimeoutError or an interrupt, the call goes on, and the next one skips its response.
+        """
+        self._number = wanted = self._number + 1
+        try:
+            if seconds != self._seconds:
+                self._set_timeout(seconds)
+            self._socket.sendall(_HEADER.pack(len(request), wanted, _TAGS[method.method]) + request, _NO_SIGNAL)
+        except OSError:
+            raise self._fail(method) from None
+        while True:
+            unread = self._unread
+            if len(unread) >= _HEADER_BYTES:
+                size, number, tag = _HEADER.unpack_from(unread)
+                if len(unread) >= (end := _HEADER_BYTES + size):
+                    self._unread = unread[end:]
+                    if number != wanted:
+                        continue
+                    if tag != _RESULT:
+                        raise _read(_ERROR, unread[_HEADER_BYTES:end])
+                    return unread[_HEADER_BYTES:end]
+            try:
+                self._unread += self._socket.recv(_READ_BYTES)
+            except BlockingIOError:
+                raise TimeoutError from None
+            except OSError:
+                raise self._fail(method) from None
+            if len(self._unread) == len(unread):
+                raise self._fail(method)
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
-        """Make a call that gets no response."""
-        self._send(0, method, request)
+        """Make a call that gets no response, after an :meth:`exchange`."""
+        payload = method.request.write(request).SerializeToString()
+        try:
+            self._socket.sendall(_HEADER.pack(len(payload), 0, _TAGS[method.method]) + payload, _NO_SIGNAL)
+        except OSError:
+            raise self._fail(method) from None
 
     def interrupt(self) -> None:
         """Make the current call and all later ones fail. Any thread may call this."""
@@ -324,29 +356,12 @@ class BlockingChannel:
     def close(self) -> None:
         self._socket.close()
 
-    def _send(self, number: int, method: rpc.Rpc[Any, Any], request: object) -> None:
-        payload = method.request.write(request).SerializeToString()
-        try:
-            self._socket.sendall(_HEADER.pack(len(payload), number, _TAGS[method.method]) + payload, socket.MSG_NOSIGNAL)
-        except OSError:
-            raise self._fail(method) from None
-
-    def _receive(self, method: rpc.Rpc[Any, Any]) -> tuple[int, int, bytes]:
-        while True:
-            unread = self._unread
-            if len(unread) >= _HEADER.size:
-                size, number, tag = _HEADER.unpack_from(unread)
-                if len(unread) >= (end := _HEADER.size + size):
-                    self._unread = unread[end:]
-                    return number, tag, unread[_HEADER.size : end]
-            try:
-                self._unread += self._socket.recv(_READ_BYTES)
-            except TimeoutError:
-                raise
-            except OSError:
-                raise self._fail(method) from None
-            if len(self._unread) == len(unread):
-                raise self._fail(method)
+    def _set_timeout(self, seconds: float) -> None:
+        """Let the kernel end a long wait. With Python's own timeout, each send and receive would take two system calls."""
+        timeout = _TIMEVAL.pack(*divmod(math.ceil(seconds * 1e6), 10**6))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
+        self._seconds = seconds
 
     def _fail(self, method: rpc.Rpc[Any, Any]) -> PeerUnavailableError:
         self.is_open = False
@@ -358,17 +373,34 @@ class BlockingChannel:
 class Shortcut:
     """The handler of a store call that can usually be answered without waiting, and thus without the cost of a task.
 
+    The framed socket tries ``answer``, then ``attempt``, and then ``handler``.
+
     Attributes:
+        handler: Serves any call, and all that arrive through gRPC.
         attempt: Gets the request and a function that sends the response. It may go on after that, while the caller wakes up.
             If it would have to wait, it does nothing and returns False.
-        handler: Serves the other calls, and all that arrive through gRPC.
+        answer: Gets the encoded request and returns the encoded response, or does nothing and returns None.
     """
 
-    attempt: Callable[[Any, Callable[[Any], None]], bool]
-    handler: rpc.Handler
+    handler: Callable[[Any], Awaitable[Any]]
+    attempt: Callable[[Any, Callable[[Any], None]], bool] | None = None
+    answer: Callable[[bytes], bytes | None] | None = None
 
-    def __call__(self, request: Any, call: rpc.Call) -> Any:
-        return self.handler(request, call)
+    def __call__(self, request: Any, _: rpc.Call) -> Any:
+        return self.handler(request)
+
+
+def make_immediate(serve: Callable[[Any], object]) -> Shortcut:
+    """Return the handler of a store call that never waits."""
+
+    async def handle(request: object) -> object:
+        return serve(request)
+
+    def attempt(request: object, respond: Callable[[object], None]) -> bool:
+        respond(serve(request))
+        return True
+
+    return Shortcut(handle, attempt)
 
 
 class _Served(_Frames):
@@ -409,13 +441,13 @@ class _Served(_Frames):
         self.transport.resume_reading()
 
     def _start(self, number: int, tag: int, payload: bytes) -> None:
+        # A shortcut must not overtake an earlier call whose task has yet to start.
+        if not self.tasks and tag in self._shortcuts and self._try_shortcut(number, tag, payload):
+            return
         if tag == _Tag.CANCEL:
             if (cancelled := self._cancellable.get(number)) is not None:
                 # The cancellation is deferred, so that the call's handler starts first.
                 asyncio.get_running_loop().call_soon(cancelled.cancel)
-            return
-        # A shortcut must not overtake an earlier call whose task has yet to start.
-        if not self.tasks and tag in self._shortcuts and self._try_shortcut(number, tag, payload):
             return
         task = asyncio.create_task(self._serve(number, tag, payload))
         self.tasks.add(task)
@@ -424,15 +456,23 @@ class _Served(_Frames):
             self._cancellable[number] = task
 
     def _try_shortcut(self, number: int, tag: int, payload: bytes) -> bool:
-        method = _METHODS[tag]
+        shortcut = self._shortcuts[tag]
         try:
-            return self._shortcuts[tag].attempt(_read(method.request, payload), partial(self._respond, number, method))
+            if number and shortcut.answer is not None and (response := shortcut.answer(payload)) is not None:
+                self.transport.write(_HEADER.pack(len(response), number, _RESULT) + response)
+                return True
+            if shortcut.attempt is None:
+                return False
+            method = _METHODS[tag]
+            return shortcut.attempt(_read(method.request, payload), partial(self._respond, number, method))
         except Exception as error:  # noqa: BLE001 - it is passed to the caller
-            self._send_error(number, method, error)
+            self._send_error(number, _METHODS[tag], error)
             return True
 
     def _respond(self, number: int, method: rpc.Rpc[Any, Any], response: object) -> None:
-        self.send(number, _Tag.RESULT, method.response.write(response))
+        if number and not self.transport.is_closing():
+            payload = method.response.write(response).SerializeToString()
+            self.transport.write(_HEADER.pack(len(payload), number, _RESULT) + payload)
 
     def _send_error(self, number: int, method: rpc.Rpc[Any, Any], error: Exception) -> None:
         if not isinstance(error, KvferryError):
@@ -495,6 +535,7 @@ def _open_socket(path: Path) -> socket.socket:
     try:
         connection.setblocking(False)  # A frozen sidecar whose backlog is full would otherwise block the caller.
         connection.connect(str(path))
+        connection.setblocking(True)
     except OSError:
         connection.close()
         raise

@@ -6,13 +6,14 @@ import hashlib
 import json
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import repeat
 from typing import Any
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import MAX_KEPT
+from kvferry.kvstore.value_batches import EXISTS, MISSING
 from kvferry.kvstore.value_heads import MARKER_BYTES
 from kvferry.workers.client import Client
 from kvferry.workers.client.operations import Keys
@@ -20,7 +21,7 @@ from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.store.blocking_calls import BlockingCalls
-from kvferry.workers.client.store.value_blocks import Take
+from kvferry.workers.client.store.value_blocks import NewValue, Take
 from kvferry.workers.client.store.value_format import hash_keys, make_seed
 from kvferry.workers.client.store.values import Parts, count_bytes, join_into, scatter_into
 from kvferry.workers.mooncake.settings import VERSIONS
@@ -41,6 +42,7 @@ class MooncakeClient(Client):
         self._scope = hashlib.sha256(json.dumps(["mooncake", self._namespace, tenant]).encode()).digest()
         self._marker = self._scope[:MARKER_BYTES]
         self._seed = make_seed(self._store.spec, self._namespace)
+        self._outer_seed = self._seed + self._scope
         self._timeout = self._jobs.get_timeout(None)
         self._lock = threading.Lock()
         # This has the time at which each value was last read. Leases that have expired are dropped from time to time.
@@ -49,27 +51,28 @@ class MooncakeClient(Client):
 
     def add(self, values: Mapping[str, Parts]) -> None:
         """Store each value, unless its key already has one, which is then leased."""
-        keys = list(values)
-        heads = self._hash_heads(keys)
-        aliases = self._hash_aliases(keys)
+        heads = self._hash_heads(values)
+        aliases = self._hash_aliases(list(values)) if self._alias_spec else []
         parts = list(values.values())
         kept: list[BlockKey] = []
         if (channels := self._get_channels(changes=True)) is not None:
             new = self._values.list_new(channels.attachment, heads, parts, aliases)
             with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-                refused = calls.write(new)
-                sizes = calls.read([value.head for value in refused], None, 0.0) if refused else ()
-            kept = [value.head for value, size in zip(refused, sizes, strict=True) if size >= 0]
-            # What remains of the other keys' old values must be removed first.
-            left = [value for value, size in zip(refused, sizes, strict=True) if size < 0]
-            heads = [value.head for value in left]
-            parts = [value.parts for value in left]
-            aliases = [BlockKey(value.alias) for value in left if value.alias]
+                refused = calls.write(new, _LEASE_SECONDS)
+                # What remains of the other keys' old values must be removed first.
+                left = _list_remains(calls, new, refused) if EXISTS in refused.values() else ()
+            kept += refused
+            heads = []
+            if left:
+                heads = [value.head for value in left]
+                parts = [value.parts for value in left]
+                aliases = [BlockKey(value.alias) for value in left if value.alias]
+                kept = list(refused.keys() - heads)
         if heads or channels is None:
             work = partial(self._values.put_parts, heads, parts, "", 0.0, keeps_old=True, aliases=aliases)
             kept += Job(self._jobs, "put", work, None).result()
         if kept and not self.follows_0_3_13:
-            self._lease(kept, [True] * len(kept))
+            self._lease(kept, [0] * len(kept))
 
     def read(self, key: str) -> bytes | None:
         """Return a value, and lease it."""
@@ -86,10 +89,14 @@ class MooncakeClient(Client):
         """Return the result of :meth:`Values.get_parts`, and lease the values."""
         heads = self._hash_heads(keys)
         take = scatter_into(outs, heads, lambda index, nbytes: fits(nbytes, count_bytes(outs[index])))
-        return self._read("get", heads, take, 0.0)
+        return _mark_misses(self._read("get", heads, take, 0.0))
 
     def find(self, keys: Keys) -> list[int | None]:
         """Return each value's size, and lease it. The sidecar also retains it, because engines count on the read that follows."""
+        return _mark_misses(self.measure(keys))
+
+    def measure(self, keys: Keys) -> list[int]:
+        """Do :meth:`find`, but return a negative number for a miss."""
         return self._read("lookup", self._hash_heads(keys), None, _LEASE_SECONDS)
 
     def remove(self, key: str, *, keeps_leased: bool) -> bool | None:
@@ -102,7 +109,7 @@ class MooncakeClient(Client):
         if (channels := self._get_channels(changes=True)) is None:
             return self.delete_value(key)
         with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-            deleted = calls.delete((head, *self._hash_aliases([key])))
+            deleted = calls.delete((head, *self._hash_aliases([key])) if self._alias_spec else (head,))
         if not deleted.is_done:
             self.delete_value(key)
         return bool(deleted.found[0])
@@ -117,14 +124,14 @@ class MooncakeClient(Client):
         work = partial(self._values.remove_all, self._marker, kept)
         return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 
-    def _read(self, what: str, heads: list[BlockKey], take: Take | None, retention: float) -> list[int | None]:
-        """Do :meth:`Values.read`, and lease the values."""
+    def _read(self, what: str, heads: list[BlockKey], take: Take | None, retention: float) -> list[int]:
+        """Do :meth:`BlockingCalls.read`, and lease the values."""
         if (channels := self._get_channels(changes=False)) is None:
-            sizes = Job(self._jobs, what, partial(self._values.read, heads, take, retention), None).result()
+            found = Job(self._jobs, what, partial(self._values.read, heads, take, retention), None).result()
+            sizes = [MISSING if size is None else size for size in found]
         else:
             with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-                found = calls.read(heads, take, retention)
-            sizes = [size if size >= 0 else None for size in found]
+                sizes = calls.read(heads, take, retention)
         self._lease(heads, sizes)
         return sizes
 
@@ -136,21 +143,21 @@ class MooncakeClient(Client):
         return channels
 
     def _hash_for(self, spec: KVSpec, keys: Keys) -> list[BlockKey]:
-        seed = self._seed if spec is self._store.spec else make_seed(spec, self._namespace)
-        return hash_keys(seed + self._scope, hash_keys(seed, keys), self._marker)
+        seed = make_seed(spec, self._namespace)
+        return hash_keys(seed, keys, self._marker, seed + self._scope)
 
-    def _hash_heads(self, keys: Keys) -> list[BlockKey]:
-        return self._hash_for(self._store.spec, keys)
+    def _hash_heads(self, keys: Iterable[str | bytes]) -> list[BlockKey]:
+        return hash_keys(self._seed, keys, self._marker, self._outer_seed)
 
-    def _lease(self, heads: Sequence[BlockKey], results: Sequence[object]) -> None:
-        """Begin a lease for each head with a result, and end those of the others."""
+    def _lease(self, heads: Sequence[BlockKey], sizes: list[int]) -> None:
+        """Begin a lease for each head with a size, and end those of the missing ones."""
         with self._lock:
             now = time.monotonic()
-            if None not in results:
+            if not (num_missing := sizes.count(MISSING)):
                 self._read_at.update(zip(heads, repeat(now)))
-            elif results.count(None) < len(results) or not self._read_at.keys().isdisjoint(heads):
-                for head, result in zip(heads, results, strict=True):
-                    if result is None:
+            elif num_missing < len(sizes) or not self._read_at.keys().isdisjoint(heads):
+                for head, size in zip(heads, sizes, strict=True):
+                    if size == MISSING:
                         self._read_at.pop(head, None)
                     else:
                         self._read_at[head] = now
@@ -161,3 +168,14 @@ class MooncakeClient(Client):
         self._pruned_at = time.monotonic()
         expired_at = self._pruned_at - _LEASE_SECONDS
         self._read_at = {head: read_at for head, read_at in self._read_at.items() if read_at > expired_at}
+
+
+def _list_remains(calls: BlockingCalls, values: Sequence[NewValue], refused: Mapping[BlockKey, int]) -> list[NewValue]:
+    """Return those of ``values`` whose heads exist, although the old values cannot be read."""
+    existing = [value for value in values if refused.get(value.head) == EXISTS]
+    sizes = calls.read([value.head for value in existing], None, 0.0)
+    return [value for value, size in zip(existing, sizes, strict=True) if size == MISSING]
+
+
+def _mark_misses(sizes: list[int]) -> list[int | None]:
+    return [None if size == MISSING else size for size in sizes]

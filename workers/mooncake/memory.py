@@ -62,6 +62,9 @@ class HostBuffers:
             raise InvalidRequestError("each pointer needs one size")
         return list(map(self._make_viewer(), addresses, sizes))
 
+    def view_one(self, address: int, nbytes: int) -> Bytes:
+        return self._make_viewer()(address, nbytes)
+
     def _make_viewer(self) -> Callable[[int, int], Bytes]:
         """Return a function that views an address and a size. It reads the process's memory map at most once."""
         buffers = self._buffers

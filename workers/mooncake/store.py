@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import TypeVar
 
 from kvferry.errors import ContextLengthError, DeadlineExceededError, InvalidRequestError, KvferryError
+from kvferry.kvstore.value_batches import MISSING
 from kvferry.workers.client.memory.arrays import as_buffer
 from kvferry.workers.client.store.values import Parts, count_bytes
 from kvferry.workers.mooncake.client import MooncakeClient
@@ -34,6 +35,7 @@ _TRANSFER_FAIL = -800
 _RPC_FAIL = -900
 _RPC_TIMEOUT = -901
 _CODES = {ContextLengthError: _NO_AVAILABLE_HANDLE, InvalidRequestError: _INVALID_PARAMS, DeadlineExceededError: _RPC_TIMEOUT}
+_REMOVE_CODES = {True: _OK, False: _OBJECT_NOT_FOUND, None: _OBJECT_HAS_LEASE}
 
 
 class ReplicateConfig(SimpleNamespace):
@@ -115,7 +117,9 @@ class MooncakeDistributedStore:
         return self._call(put)
 
     def put_from(self, key: str, buffer_ptr: int, size: int, config: object = None) -> int:
-        return self.batch_put_from([key], [buffer_ptr], [size])[0] if size else _OK
+        if not size or not key:
+            return _INVALID_PARAMS if size else _OK
+        return self._call(lambda client: client.add({key: (self._buffers.view_one(buffer_ptr, size),)})) or _OK
 
     def batch_put_from(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int], config: object = None
@@ -164,19 +168,20 @@ class MooncakeDistributedStore:
         return self._read_into(keys, lambda: self._view(keys, all_buffer_ptrs, all_sizes), operator.eq)
 
     def get_size(self, key: str) -> int:
-        return self._call(lambda client: client.find([key])[0] or _OBJECT_NOT_FOUND)
+        size = self._measure([key])[0]
+        return _OBJECT_NOT_FOUND if size in (0, MISSING) else size
 
     def is_exist(self, key: str, options: object = None) -> int:
-        return self.batch_is_exist([key])[0]
+        size = self._measure([key])[0]
+        return 1 if size >= 0 else 0 if size == MISSING else size
 
     def batch_is_exist(self, keys: Sequence[str], options: object = None) -> list[int]:
         """Return 1 or 0 for each key, after prefetching its value from disk or peers."""
-        return self._call_batch(keys, lambda client: [0 if size is None else 1 for size in client.find(keys)])
+        return [1 if size >= 0 else 0 if size == MISSING else size for size in self._measure(keys)]
 
     def remove(self, key: str, force: bool = False) -> int:
         """Remove a value. Without ``force``, that fails if this object has recently read it, found it or put it again."""
-        codes = {True: _OK, False: _OBJECT_NOT_FOUND, None: _OBJECT_HAS_LEASE}
-        return self._call(lambda client: codes[client.remove(key, keeps_leased=not force)])
+        return self._call(lambda client: _REMOVE_CODES[client.remove(key, keeps_leased=not force)])
 
     def remove_all(self, force: bool = False) -> int:
         """Do :meth:`remove` for all keys of the namespace in the fleet, and return the number that this sidecar had.
@@ -185,6 +190,15 @@ class MooncakeDistributedStore:
         """
         num_removed, _ = self._get_client().clear(keeps_leased=not force)
         return num_removed
+
+    def _measure(self, keys: Sequence[str]) -> list[int]:
+        """Return the size of each value, MISSING, or the code of the call's error."""
+        try:
+            sizes = self._get_client().measure(keys)
+        except KvferryError as error:
+            return [self._report(error)] * len(keys)
+        self._problems.report("")
+        return sizes
 
     def _add(self, client: MooncakeClient, keys: Sequence[str], values: Sequence[Parts]) -> list[int]:
         pairs = list(zip(keys, values, strict=True))
@@ -230,10 +244,14 @@ class MooncakeDistributedStore:
         try:
             result = work(self._get_client())
         except KvferryError as error:
-            self._problems.report(str(error))
-            return _CODES.get(type(error), _RPC_FAIL)
+            return self._report(error)
         self._problems.report("")
         return result
+
+    def _report(self, error: KvferryError) -> int:
+        """Log an error, and return its code."""
+        self._problems.report(str(error))
+        return _CODES.get(type(error), _RPC_FAIL)
 
     def _call_batch(self, keys: Sequence[str], work: Callable[[MooncakeClient], list[int]]) -> list[int]:
         return [result] * len(keys) if isinstance(result := self._call(work), int) else result

@@ -3,6 +3,7 @@
 #include "common/copying.hpp"
 #include "pool/adaptive.hpp"
 #include "pool/table.hpp"
+#include "pool/value_messages.hpp"
 #include "pool/values.hpp"
 
 namespace kvferry::bindings {
@@ -434,10 +435,13 @@ std::string_view read_buffer(Object object, int flags = PyBUF_SIMPLE) {
     return memory;
 }
 
-// Reads the results of ChangeLog.get_index().
+// Reads objects of the class ChangeLog.
 ChangeLogs read_logs(Object logs) {
+    static const Object kIndex = PyUnicode_InternFromString("index");
+    static const Object kEnd = PyUnicode_InternFromString("end");
     return read_all(logs, [](Object log) {
-        auto [entries, buckets, end] = nb::cast<std::tuple<Object, Object, int64_t>>(log);
+        auto [entries, buckets] = nb::cast<std::tuple<Object, Object>>(log.attr(kIndex));
+        auto end = nb::cast<int64_t>(log.attr(kEnd));
         std::string_view rows = read_buffer(entries);
         std::string_view positions = read_buffer(buckets);
         size_t capacity = positions.size() / sizeof(int64_t);
@@ -459,18 +463,31 @@ std::string_view read_name(Object name, nb::object& owner) {
     return read_bytes(owner);
 }
 
-nb::object hash_names(nb::bytes seed, Object names, nb::bytes marker) {
+std::string_view view_key(const Key& key) { return {reinterpret_cast<const char*>(&key), sizeof key}; }
+
+nb::object hash_names(nb::bytes seed, Object names, nb::bytes marker, nb::bytes outer_seed) {
     require(seed.size() && marker.size() <= sizeof(Key::high), "the seed is empty, or the marker is too long");
     KeyHasher hasher;
     for (Object name : names) {
         nb::object owner;
         hasher.add(read_bytes(seed), read_name(name, owner));
     }
-    return write_all(hasher.finish(), [&](Key key) {
-        char* bytes = reinterpret_cast<char*>(&key);
-        memcpy(bytes + offsetof(Key, high), marker.data(), marker.size());
-        return write_bytes({bytes, sizeof key});
+    Keys keys = hasher.finish();
+    if (outer_seed.size()) {
+        KeyHasher outer;
+        for (const Key& key : keys) outer.add(read_bytes(outer_seed), view_key(key));
+        keys = outer.finish();
+    }
+    return write_all(keys, [&](Key key) {
+        memcpy(reinterpret_cast<char*>(&key) + offsetof(Key, high), marker.data(), marker.size());
+        return write_bytes(view_key(key));
     });
+}
+
+ValueFinder make_finder(const Table& t, Object memory, size_t block_bytes) {
+    std::string_view blocks = read_buffer(memory);
+    require(block_bytes >= sizeof(ValueHeader) && blocks.size() / block_bytes >= t.size, "the memory does not fit the blocks");
+    return {t, reinterpret_cast<const uint8_t*>(blocks.data()), block_bytes};
 }
 
 std::optional<FoundValues> find_values(Table& t, Object heads, Object memory, size_t block_bytes, size_t max_blocks,
@@ -479,60 +496,160 @@ std::optional<FoundValues> find_values(Table& t, Object heads, Object memory, si
     Keys sorted = read_keys(skipped);
     std::sort(sorted.begin(), sorted.end());
     ChangeLogs changes = read_logs(logs);
-    std::string_view blocks = read_buffer(memory);
-    require(block_bytes >= sizeof(ValueHeader) && blocks.size() / block_bytes >= t.size, "the memory does not fit the blocks");
-    ValueFinder finder(t, reinterpret_cast<const uint8_t*>(blocks.data()), block_bytes);
-    return finder.find(wanted, max_blocks, min_stamp, changes, sorted);
+    return make_finder(t, memory, block_bytes).find(wanted, max_blocks, min_stamp, changes, sorted);
 }
 
-// Shares and releases the blocks of whole values in one step. Returns their keys that the hit predictor follows.
-nb::object use_values(Table& t, const FoundValues& found, Name space, Name tenant, double until, double now) {
-    Ids ids;
-    Keys sampled;
-    for (size_t index = 0; index < found.ids.size(); ++index) {
-        Id id = found.ids[index];
-        if (id > t.size || !t.records[id].is_stored || !(t.tree.get_key(id) == found.keys[index])) continue;  // It has expired.
-        ids.push_back(id);
-        if (t.records[id].is_sampled) sampled.push_back(found.keys[index]);
+// Returns the request, its owner, its namespace, and a key for each run of heads with one marker, or else None.
+nb::object read_lookup(nb::bytes message, bool is_put) {
+    std::optional<ValueRequest> request = read_request(read_bytes(message), is_put ? ValueCall::kPut : ValueCall::kLookup);
+    if (!request) return nb::none();
+    Keys markers;
+    for (const Key& head : request->heads) {
+        const Key marker{0, head.high & 0xffffffff};
+        if (markers.empty() || !(markers.back() == marker)) markers.push_back(marker);
     }
-    t.share(ids, 0, true);
-    if (!space.empty() && !ids.empty()) t.move_to(ids, t.namespaces.open(space, tenant));
-    t.release(ids, ids.size(), {}, until, now);
-    return write_keys(sampled);
+    nb::str owner(request->owner.data(), request->owner.size());
+    nb::str space(request->space.data(), request->space.size());
+    return nb::make_tuple(std::move(*request), owner, space, nb::tuple(write_keys(markers)));
 }
 
-// Copies values from the blocks of a pool to the callers' buffers. workers/client/store/value_blocks.py documents it.
-void scatter_values(Object pool, size_t block_bytes, std::vector<uint32_t> blocks, Object targets) {
-    // A smaller copy keeps the GIL, and leaves its bytes in the CPU's cache.
-    constexpr size_t kMinStreamedBytes = 256 << 10;
-    std::string_view memory = read_buffer(pool);
-    require(block_bytes >= sizeof(ValueHeader), "a block must have room for a header");
-    for (uint32_t block : blocks) require(block < memory.size() / block_bytes, "the block is outside the pool");
-    std::vector<std::pair<char*, Extent>> copies;
-    size_t total = 0;
-    for (Object target : targets) {
-        auto [first, nbytes, parts] = nb::cast<std::tuple<size_t, size_t, Object>>(target);
-        require(first < blocks.size() && nbytes <= (blocks.size() - first) * block_bytes - sizeof(ValueHeader), "too few blocks");
-        size_t position = first * block_bytes + sizeof(ValueHeader);  // in the concatenation of the blocks
+// kvstore/pool/values.py documents the query and the result.
+nb::object answer_lookup(Table& t, const ValueRequest& request, Object memory, size_t block_bytes, size_t max_blocks,
+                         uint64_t min_stamp, Object logs, double max_retention, Object may_restore, Name tenant, double now) {
+    std::optional<FoundValues> found = make_finder(t, memory, block_bytes).find(request.heads, max_blocks, min_stamp, read_logs(logs), {});
+    if (!found || !found->suspects.empty()) return nb::none();
+    if (request.call == ValueCall::kPut) {
+        if (found->ends.size() < request.heads.size()) return nb::none();
+        found->sizes.assign(request.heads.size(), kKept);
+    }
+    nb::object absent = write_keys(found->absent);
+    if (!found->absent.empty() && nb::cast<bool>(may_restore(absent))) {
+        std::replace(found->sizes.begin(), found->sizes.end(), kMissing, kDeferred);
+        found->absent.clear();
+        absent = nb::list();
+    }
+    const Ids& ids = found->ids;
+    if (ids.empty() && found->absent.size() < request.heads.size()) return nb::none();
+    Keys sampled;
+    const double retention = std::min(request.retention_seconds, max_retention);
+    if (!ids.empty()) {
+        for (size_t index = 0; index < ids.size(); ++index)
+            if (t.records[ids[index]].is_sampled) sampled.push_back(found->keys[index]);
+        t.share(ids, 0, true);
+        if (!request.space.empty()) t.move_to(ids, t.namespaces.open(request.space, tenant));
+        t.release(ids, ids.size(), {}, retention ? now + retention : 0.0, now);
+    }
+    return nb::make_tuple(write_bytes(write_sizes(found->sizes)), ids.size(), absent, write_keys(sampled), retention > 0);
+}
+
+// Evicts the values of a DeleteValuesRequest, unless one is held or has a hard pin. Returns the response and the heads, or None.
+nb::object evict_values(Table& t, nb::bytes message) {
+    std::optional<ValueRequest> request = read_request(read_bytes(message), ValueCall::kDelete);
+    if (!request) return nb::none();
+    std::string found;
+    for (const Key& head : request->heads) {
+        const Id id = t.tree.find(head);
+        if (id && (t.records[id].holders || t.records[id].pin == kHard)) return nb::none();
+        found.push_back(id != kNone);
+    }
+    t.evict_from(request->heads, Change::kAsked);
+    return nb::make_tuple(write_bytes(write_deleted(found)), write_keys(request->heads));
+}
+
+// Plans the copies between the buffers of values and the blocks of a pool, and then makes them all at once.
+class ValueCopier {
+public:
+    ValueCopier(Object pool, size_t block_bytes, std::vector<uint32_t> blocks, bool is_put)
+        : memory_(read_buffer(pool, is_put ? PyBUF_WRITABLE : PyBUF_SIMPLE)),
+          block_bytes_(block_bytes), blocks_(std::move(blocks)), is_put_(is_put) {
+        require(block_bytes >= sizeof(ValueHeader), "a block must have room for a header");
+        for (uint32_t block : blocks_) require(block < memory_.size() / block_bytes, "the block is outside the pool");
+    }
+
+    // Plans the value that starts at the block with the index `first`. Returns where it ends in the concatenation of the blocks.
+    size_t add(size_t first, size_t nbytes, Object parts) {
+        require(first < blocks_.size() && nbytes <= (blocks_.size() - first) * block_bytes_ - sizeof(ValueHeader), "too few blocks");
+        size_t position = first * block_bytes_ + sizeof(ValueHeader);
         const size_t end = position + nbytes;
         for (Object part : parts) {
-            std::string_view out = read_buffer(part, PyBUF_WRITABLE);
-            for (size_t done = 0; done < out.size() && position < end;) {
-                size_t offset = position % block_bytes;
-                size_t length = std::min({out.size() - done, end - position, block_bytes - offset});
-                copies.push_back({const_cast<char*>(out.data()), {blocks[position / block_bytes] * block_bytes + offset, done, length}});
+            std::string_view buffer = read_buffer(part, is_put_ ? PyBUF_SIMPLE : PyBUF_WRITABLE);
+            for (size_t done = 0; done < buffer.size() && position < end;) {
+                size_t length = std::min({buffer.size() - done, end - position, block_bytes_ - position % block_bytes_});
+                copies_.push_back({locate(position), to_pointer(buffer) + done, length});
                 done += length;
                 position += length;
             }
         }
         require(position == end, "the buffers are too short");
-        total += nbytes;
+        total_ += nbytes;
+        return end;
     }
-    std::optional<ReleasedGil> released;
-    if (total >= kMinStreamedBytes) released.emplace();
-    auto source = reinterpret_cast<const uint8_t*>(memory.data());
-    for (const auto& [out, extent] : copies)
-        copy_extents(reinterpret_cast<uint8_t*>(out), source, &extent, 1, released ? kStreamBytes : SIZE_MAX);
+
+    // Plans to zero a block from `position` on, unless that is its start.
+    void pad(size_t position) {
+        const size_t offset = position % block_bytes_;
+        if (offset) paddings_.push_back({locate(position), nullptr, block_bytes_ - offset});
+    }
+
+    uint8_t* locate(size_t position) const {
+        return to_pointer(memory_) + blocks_[position / block_bytes_] * block_bytes_ + position % block_bytes_;
+    }
+
+    void run() const {
+        std::optional<ReleasedGil> released;
+        if (total_ >= kMinStreamedBytes) released.emplace();
+        for (const auto& [stored, buffer, length] : copies_) {
+            const Extent extent{0, 0, length};
+            copy_extents(is_put_ ? stored : buffer, is_put_ ? buffer : stored, &extent, 1, released ? kStreamBytes : SIZE_MAX);
+        }
+        for (const Range& padding : paddings_) memset(padding.stored, 0, padding.length);
+    }
+
+private:
+    // A smaller copy keeps the GIL, and leaves its bytes in the CPU's cache.
+    static constexpr size_t kMinStreamedBytes = 256 << 10;
+
+    struct Range {
+        uint8_t* stored;
+        uint8_t* buffer;
+        size_t length;
+    };
+
+    static uint8_t* to_pointer(std::string_view bytes) { return reinterpret_cast<uint8_t*>(const_cast<char*>(bytes.data())); }
+
+    std::string_view memory_;
+    size_t block_bytes_;
+    std::vector<uint32_t> blocks_;
+    bool is_put_;
+    std::vector<Range> copies_;
+    std::vector<Range> paddings_;
+    size_t total_ = 0;
+};
+
+// workers/client/store/value_blocks.py documents these two.
+void scatter_values(Object pool, size_t block_bytes, std::vector<uint32_t> blocks, Object targets) {
+    ValueCopier copier(pool, block_bytes, std::move(blocks), false);
+    for (Object target : targets) {
+        auto [first, nbytes, parts] = nb::cast<std::tuple<size_t, size_t, Object>>(target);
+        copier.add(first, nbytes, parts);
+    }
+    copier.run();
+}
+
+void write_values(Object pool, size_t block_bytes, std::vector<uint32_t> blocks, Object values, nb::bytes nonce) {
+    require(nonce.size() == sizeof(Key), "a nonce must be as long as a key");
+    ValueCopier copier(pool, block_bytes, std::move(blocks), true);
+    size_t first = 0;
+    for (Object value : values) {
+        auto [head, parts, nbytes, alias, is_immutable] = nb::cast<std::tuple<Object, Object, size_t, nb::bytes, bool>>(value);
+        const size_t end = copier.add(first, nbytes, parts);
+        ValueHeader header{{}, nbytes, read_key(nonce), 0, alias.size() ? read_key(alias) : Key{}, is_immutable};
+        memcpy(header.magic, ValueHeader::kMagic, sizeof header.magic);
+        memcpy(copier.locate(first * block_bytes), &header, sizeof header);
+        copier.pad(end);
+        first = (end + block_bytes - 1) / block_bytes;
+    }
+    copier.run();
 }
 
 [[gnu::cold]] void bind_values(nb::module_& m, nb::class_<Table>& table) {
@@ -552,9 +669,13 @@ void scatter_values(Object pool, size_t block_bytes, std::vector<uint32_t> block
                 return chain;
             });
         });
-    table.def("find_values", find_values).def("use_values", use_values);
+    nb::class_<ValueRequest>(m, "ValueRequest");
+    table.def("find_values", find_values).def("answer_lookup", answer_lookup).def("evict_values", evict_values);
+    m.def("read_lookup", read_lookup);
+    m.def("read_sizes", [](nb::bytes message) { return read_sizes(read_bytes(message)); });
     m.def("hash_names", hash_names);
     m.def("scatter_values", scatter_values);
+    m.def("write_values", write_values);
     m.def("find_changes", [](Object heads, Object logs) {
         ChangeLogs changes = read_logs(logs);
         return read_all(heads, [&](Object head) { return find_change(changes, read_key(head)); });

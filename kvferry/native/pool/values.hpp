@@ -10,9 +10,12 @@ namespace kvferry::pool {
 // The codes of kvstore/value_batches.py.
 constexpr int64_t kMissing = -1;
 constexpr int64_t kDeferred = -2;
+constexpr int64_t kKept = -4;
 
 struct ValueHeader {
-    bool is_valid() const { return !memcmp(magic, "kvfval01", sizeof magic); }
+    static constexpr char kMagic[] = "kvfval01";
+
+    bool is_valid() const { return !memcmp(magic, kMagic, sizeof magic); }
     bool has_alias() const { return alias.low || alias.high; }
 
     char magic[8];

@@ -49,9 +49,25 @@ private:
         0x2c6a0b834d75fe19, 0xc51fed4a0763928b, 0xdb7ec13950f4862a, 0x6fe9b308c2d714a5, 0xa2847615fb9e3cd0,
     };
 
+#if defined(__has_builtin) && defined(__x86_64__)
+#if __has_builtin(__builtin_shufflevector)
+#define KVFERRY_SHUFFLES_BYTES
+    template <int kBytes, typename Word, size_t... kPlaces>
+    [[gnu::always_inline]] static void rotate_bytes(Word& word, std::index_sequence<kPlaces...>) {
+        using Bytes [[gnu::vector_size(32)]] = uint8_t;
+        const Bytes bytes = (Bytes)word;
+        word = (Word)__builtin_shufflevector(bytes, bytes, (kPlaces / 8 * 8 + (kPlaces + kBytes) % 8)...);
+    }
+#endif
+#endif
+
     template <int kBits, typename Word>
     [[gnu::always_inline]] static void xor_and_rotate(Word& word, const Word& other) {
         word ^= other;
+#ifdef KVFERRY_SHUFFLES_BYTES
+        // AVX2 cannot rotate, but it can move whole bytes in one instruction.
+        if constexpr (sizeof word == 32 && kBits % 8 == 0) return rotate_bytes<kBits / 8>(word, std::make_index_sequence<32>());
+#endif
         word = word >> kBits | word << (64 - kBits);
     }
 

@@ -129,7 +129,6 @@ class Lookups:
         use.blocks[None] += num_found
         if self._store is None or not missing:
             return
-        self._store.ask(lambda pool, _: pool.count_value_misses(missing))
         position = self._store.position
         if not self._unexplained or self._unexplained[-1].position != position or self._unexplained[-1].use is not use:
             self._unexplained.append(_MissedValues(position, use, []))

@@ -39,7 +39,7 @@ from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
-from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.layout import Layout
 from kvferry.node import Holding
@@ -381,9 +381,13 @@ class Store:
             self._pool.pass_time(self._clock.now())
             return self._pool.find_values(query)
 
-    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float) -> None:
+    def answer_lookup(self, query: LookupQuery) -> LookupAnswer | None:
         with self._lock:
-            self._pool.use_values(found, namespace, retention_seconds)
+            return self._pool.answer_lookup(query, self._clock.now())
+
+    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
+        with self._lock:
+            return self._pool.evict_values(message)
 
     def peek(self, key: BlockKey) -> Block | None:
         """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""

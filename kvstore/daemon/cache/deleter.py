@@ -3,30 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire
-from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, Where
+from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.blocks.deletions import Deletions
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.value_batches import DeletedValues
-from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.types import Pin
 
 _READER_POLL_SECONDS = 0.01
-# The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
-_MAX_LISTED_HEADS = 1 << 15
-_LIST_NODES_SECONDS = 1.0
 
 
 @dataclass(eq=False)
@@ -37,23 +31,19 @@ class Deleter:
     clock: Clock
     gate: Gate
     disk: DiskTier | None
-    _deletions: Deletions = field(default_factory=Deletions)
+    deletions: Deletions = field(default_factory=Deletions)
 
-    def try_delete_values(self, heads: Sequence[BlockKey], respond: Callable[[DeletedValues], None]) -> bool:
-        """Do :meth:`delete_values` and respond, unless that has to wait for a disk, a reader or a pin."""
+    def answer_delete(self, message: bytes) -> bytes | None:
+        """Do :meth:`delete_values` for an encoded request. Return None if that has to wait for a disk, a reader or a pin."""
         storage = self.gate.order.storage
         if self.disk is not None or (storage is not None and storage.may_have_to_save):
-            return False
-        store = self.state.last_generation.store
-        blocks = list(map(store.peek, heads))
-        for block in blocks:
-            if block is not None and (block.holders or block.pin is Pin.HARD):
-                return False
-        self.gate.record_deletes(heads)
-        respond(DeletedValues(bytes([block is not None for block in blocks]), is_done=True))
-        store.evict(heads)
-        self._deletions.end(heads)
-        return True
+            return None
+        if (evicted := self.state.last_generation.store.evict_values(message)) is None:
+            return None
+        response, heads = evicted
+        self.gate.record_unpinned_deletes(heads)
+        self.deletions.end(heads)
+        return response
 
     async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""
@@ -68,15 +58,6 @@ class Deleter:
                     await self.delete_durably(heads)
                 return DeletedValues(found, is_done)
         return DeletedValues(found, is_done=False)
-
-    async def list_values(self, request: ListValues, directory: Directory) -> ListedValues:
-        """Return a page of the values that a client is about to delete."""
-        # This call deletes nothing, and only ensures that the listing will be complete. It waits until the disk tier is open, and
-        # raises if a disk directory is out of service.
-        await self.delete_durably(())
-        catalog = Catalog(self.state.last_generation.store.ask(lambda pool, _: pool), self.disk.index() if self.disk else None)
-        heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
-        return ListedValues(tuple(heads), not heads and await self._may_have_peers(directory))
 
     async def delete_durably(self, keys: Sequence[BlockKey]) -> int:
         """Do :meth:`delete` for a client, and log it on disk and for the other sidecars, so that no copy returns."""
@@ -110,7 +91,7 @@ class Deleter:
         store = self.state.last_generation.store
         disk = self.disk
         unreadable = keys if is_repeated else ()
-        self._deletions.begin(unreadable, self.clock.now())
+        self.deletions.begin(unreadable, self.clock.now())
         try:
             num_on_disk_alone = await disk.delete(keys) if disk else 0
             num_in_memory = store.evict(keys)
@@ -133,7 +114,7 @@ class Deleter:
         disk = self.disk
         try:
             while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
-                self._deletions.begin((head,), self.clock.now())
+                self.deletions.begin((head,), self.clock.now())
                 if disk and not is_in_memory:
                     await disk.erase(head)
                 elif not store.evict((head,)):
@@ -147,13 +128,13 @@ class Deleter:
 
         The result is False while the client that wrote the block still holds it, so that this client can read it back.
         """
-        if not self._deletions.is_pending(key, self.clock.now()):
+        if not self.deletions.is_pending(key, self.clock.now()):
             return False
         block = self.state.generation.store.peek(key)
         return block is None or block.writer is None
 
     def omit_being_deleted(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
-        return keys if self._deletions.is_empty else [key for key in keys if not self.is_being_deleted(key)]
+        return keys if self.deletions.is_empty else [key for key in keys if not self.is_being_deleted(key)]
 
     def avoid_erased(self, request: Acquire) -> Acquire:
         """Keep a request from reusing KV that an erase, such as of a tenant's data, has invalidated but not yet removed.
@@ -164,20 +145,6 @@ class Deleter:
         is_clear = not self.gate.order.floors or self.gate.clear(request.keys, request.namespace)
         return request if is_clear else replace(request, keys=())
 
-    async def _may_have_peers(self, directory: Directory) -> bool:
-        """Return whether another store pool in the cluster may have blocks of this pool's model.
-
-        A pool announces its model only while a worker is attached to it, so any pool without a worker counts as a match.
-        """
-        try:
-            async with asyncio.timeout(_LIST_NODES_SECONDS):
-                nodes = await directory.nodes()
-        except (TimeoutError, KvferryError):
-            return True
-        fingerprint = self.state.last_generation.store.fingerprint
-        others = (each for each in nodes if each.address.node != self.state.address.node)
-        return any(each.worker.fingerprint == fingerprint if each.worker else "#store" in each.control for each in others)
-
     def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
         """Stop hiding ``keys`` from lookups, now that an attempt to delete their blocks has ended.
 
@@ -185,9 +152,9 @@ class Deleter:
         """
         stored = store.ask(lambda pool, _: pool.stored())
         waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
-        self._deletions.end(key for key in keys if key not in waiting)
+        self.deletions.end(key for key in keys if key not in waiting)
         if waiting:
-            self._deletions.begin(waiting, self.clock.now())
+            self.deletions.begin(waiting, self.clock.now())
 
     def _make_disk_error(self, what: str, why: str) -> PeerUnavailableError:
         return PeerUnavailableError(what, where=Where(peer=str(self.state.address)), why=why, hint="Retry.")

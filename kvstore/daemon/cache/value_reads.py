@@ -12,7 +12,7 @@ from itertools import count
 from kvferry.clock import Clock
 from kvferry.control import Lease
 from kvferry.errors import OutOfBlocksError, OverloadedError
-from kvferry.keys import BlockKey, Namespace
+from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.cache.deleter import Deleter
@@ -22,6 +22,7 @@ from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.native_pool import IS_AVAILABLE, read_lookup
 from kvferry.kvstore.pool.values import FoundValues
 from kvferry.kvstore.value_batches import DEFERRED, MISSING, HeldValues, LeaseValues
 from kvferry.types import BlockId, RequestId, member_owner, membership_of, request_of
@@ -71,6 +72,29 @@ class ValueReads:
     own_directory: EmbeddedDirectory | None
     _numbers: count[int] = field(default_factory=count)
 
+    def answer_lookup(self, message: bytes, *, is_put: bool = False) -> bytes | None:
+        """Answer an encoded lookup, or a put of values that are all whole, in the native core. Return None if it cannot."""
+        state = self.pool.state
+        generation = state.generation_or_none
+        # The disk tier learns of a lookup's retention time only from a hold.
+        if generation is None or state.session_or_none is None or not IS_AVAILABLE or (self.disk is not None and not is_put):
+            return None
+        store = generation.store
+        if not store.has_only_values or not self.deleter.deletions.is_empty or (lookup := read_lookup(message, is_put)) is None:
+            return None
+        request, owner, namespace, markers = lookup
+        if owner in self.long_reads:
+            return None
+        min_stamp = self.gate.find_safe_stamp(store.weights, namespace, markers)
+        finding = (generation.arena.data, store.block_bytes, MAX_BLOCKS, min_stamp, self.gate.order.list_used_logs())
+        query = (request, *finding, self.holds.max_retention_seconds, self._may_restore, get_tenant(namespace))
+        if (answer := store.answer_lookup(query)) is None:
+            return None
+        self.gate.require_caught_up()  # This comes last, because a put of a new value need not wait.
+        response, num_found, missing = answer
+        self.lookups.count_values(namespace, num_found, missing)
+        return response
+
     def try_read(self, request: LeaseValues, respond: Callable[[HeldValues], None]) -> bool:
         """Respond with the values that are in memory, or with the miss of all. Return False if that needs a restore.
 
@@ -89,19 +113,15 @@ class ValueReads:
             missing = []
         if not found.num_blocks and len(missing) < len(sizes):
             return False
-        # A lookup needs no hold, except that the disk tier learns of a retention time from one.
-        needs_hold = found.num_blocks > 0 and (not request.only_sizes or self.disk is not None)
-        blocks = self._hold(store, request, found, counts=True) if needs_hold else ()
-        if needs_hold and not blocks:
+        blocks = self._hold(store, request, found, counts=True) if found.num_blocks else ()
+        if found.num_blocks and not blocks:
             return False
         respond(HeldValues(tuple(sizes), () if request.only_sizes else blocks))
-        if needs_hold:
+        if blocks:
             store.ask(lambda pool, _: pool.count_lookup(pool.keys_of(owner)))
-        elif found.num_blocks:
-            store.use_values(found, namespace, min(request.retention_seconds, self.holds.max_retention_seconds))
-        if needs_hold and request.only_sizes:
-            self.pool.release(owner)
-        self.lookups.count_values(namespace, found.num_blocks, missing)
+            if request.only_sizes:
+                self.pool.release(owner)
+        self._count(request, found, missing)
         return True
 
     async def read(self, request: LeaseValues) -> HeldValues:
@@ -164,8 +184,13 @@ class ValueReads:
         found = self._take(read, heads)
         missing = self._list_absent(unlisted)
         read.sizes.update(dict.fromkeys(missing, MISSING))
-        self.lookups.count_values(request.namespace, found.num_blocks, missing)
+        self._count(request, found, missing)
         return found
+
+    def _count(self, request: LeaseValues, found: FoundValues, missing: list[BlockKey]) -> None:
+        if missing:
+            self.pool.state.generation.store.ask(lambda pool, _: pool.count_value_misses(missing))
+        self.lookups.count_values(request.namespace, found.num_blocks, missing)
 
     def _may_restore(self, absent: list[BlockKey]) -> bool:
         """Return False if it is certain that no other tier has any of the heads ``absent``."""

@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Collection
 from functools import partial
 from itertools import starmap
 from pathlib import Path
-
-import numpy as np
 
 from kvferry.common import logs
 from kvferry.control import Empty
@@ -33,7 +31,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
 from kvferry.kvstore.order.messages import Erase, Erasure, RecentErase, RemovedValues, RemoveValues
 from kvferry.kvstore.order.stamps import SECOND
-from kvferry.kvstore.value_heads import VALUES_MODEL
+from kvferry.kvstore.value_heads import VALUES_MODEL, count_distinct, split_keys
 from kvferry.layout import CROSS_LAYER
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.channels import Channels
@@ -176,14 +174,15 @@ class OrderService:
         await self.exchange.wait_until_current(for_values=True)
         pools = [(state, gate) for state, gate in self._pools if (store := state.store_or_none) and store.has_only_values]
         found = await asyncio.gather(*(_list_values(state, gate.disk, request.marker) for state, gate in pools))
-        listing_error = await self._issue(Scope(marker=request.marker), request.kept)
-        problems = []
-        if why := await self.storage.save():
-            problems.append(f"the removal may not outlast a power failure ({why})")
-        failures = await asyncio.gather(*(_remove_dead(*pool, heads) for pool, heads in zip(pools, found, strict=True)))
+        scope = Scope(marker=request.marker)
+        listing_error = await self._issue(scope, request.kept)
+        removals = [_remove_dead(*pool, heads, scope) for pool, heads in zip(pools, found, strict=True)]
+        unsaved, *failures = await asyncio.gather(self.storage.save(), *removals)
+        problems = [f"the removal may not outlast a power failure ({unsaved})"] if unsaved else []
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
-        num_removed = await in_own_thread(partial(_count_distinct, found, request.kept))
+        count = partial(count_distinct, found, request.kept)
+        num_removed = count() if sum(map(len, found)) <= _DISK_BATCH_BYTES else await in_own_thread(count)
         return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
@@ -254,14 +253,14 @@ async def _list_values(state: PoolState, disk: GatedDisk | None, marker: bytes) 
     return heads
 
 
-async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray) -> str:
+async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Scope) -> str:
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
     the removal from disk failed.
     """
     async for keys in _split(heads):
-        if dead := gate.select_dead(keys):
+        if dead := gate.select_removed(keys, scope):
             gate.discard_all(dead)
     disk = gate.disk
     store = state.store_or_none
@@ -289,14 +288,5 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray) -> str:
 async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
     """Yield concatenated keys in short batches, and let the event loop run in between."""
     for start in range(0, len(keys), _SLICE * KEY_BYTES):
-        batch = bytes(keys[start : start + _SLICE * KEY_BYTES])
-        yield [BlockKey(batch[at : at + KEY_BYTES]) for at in range(0, len(batch), KEY_BYTES)]
+        yield split_keys(keys[start : start + _SLICE * KEY_BYTES])
         await asyncio.sleep(0)
-
-
-def _count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
-    """Count the distinct block keys in the buffers ``found``, excluding those in ``kept``.
-
-    Only the first eight bytes of each key are compared, which is enough to tell keys apart.
-    """
-    return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))

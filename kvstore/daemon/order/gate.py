@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import repeat
 from pathlib import Path
 from typing import Protocol
 
@@ -23,7 +24,7 @@ from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
-from kvferry.kvstore.order.floors import Floor
+from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
@@ -34,6 +35,7 @@ from kvferry.kvstore.value_heads import (
     read_version,
     read_versions,
     sample_markers,
+    select_older,
     write_stamp,
     write_stamps,
 )
@@ -44,7 +46,6 @@ from kvferry.types import BlockId, Pin, Role
 # A write can race with a bulk deletion (an erase). If it finishes within this time after the deletion was issued, it may have
 # started earlier, so its blocks can be treated as deleted too.
 _ERASE_SECONDS = 1.0
-_NEVER = (1 << 64) - 1  # No stamp is later.
 MAX_DISCARDED = 2048
 """The number of dead blocks that are evicted at once, which takes a few milliseconds."""
 
@@ -202,11 +203,11 @@ class Gate:
 
         Those with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
         """
-        order = self.order
         stored = self._state.last_generation.store.ask(lambda pool, _: pool.stored())
-        stamp = order.clock.stamp()
-        unpinned = [head for head in heads if (block := stored.get(head)) is None or block.pin is not Pin.HARD]
-        order.record(order.deletes, [(head, stamp) for head in unpinned], self.origin)
+        self.record_unpinned_deletes(head for head in heads if (block := stored.get(head)) is None or block.pin is not Pin.HARD)
+
+    def record_unpinned_deletes(self, heads: Iterable[BlockKey]) -> None:
+        self.order.record(self.order.deletes, list(zip(heads, repeat(self.order.clock.stamp()))), self.origin)
 
     def require_caught_up(self) -> None:
         """Raise OverloadedError while the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
@@ -262,6 +263,14 @@ class Gate:
             return []
         return [key for key, _, _, is_stale, _ in self._check_each(store, keys, NO_NAMESPACE) if is_stale]
 
+    def select_removed(self, heads: Sequence[BlockKey], scope: Scope) -> list[BlockKey]:
+        """Return those of ``heads`` that the floor of their marker's ``scope`` has made stale, without a step for each."""
+        floor = self.order.floors.get(scope)
+        generation = self._state.generation_or_none
+        if floor is None or floor.kept or generation is None or not generation.store.has_only_values:
+            return self.select_dead(heads)
+        return select_older(generation.arena, generation.store.block_bytes, heads, generation.store.find(heads), floor.stamp)
+
     def find_values(
         self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int, skipped: Collection[BlockKey] = ()
     ) -> FoundValues:
@@ -270,8 +279,8 @@ class Gate:
         Stale values are deferred, like those in ``skipped``. Raises ProtocolError if a head is another kind of block.
         """
         store = self._state.last_generation.store
-        min_stamp = self._find_safe_stamp(store, heads, namespace)
-        logs = [log.get_index() for log in self.order.list_used_logs()]
+        min_stamp = self.find_safe_stamp(store.weights, namespace, sample_markers(heads))
+        logs = self.order.list_used_logs()
         memory = self._state.last_generation.arena.data
         while True:
             found = store.find_values(ValueQuery(heads, memory, store.block_bytes, max_blocks, min_stamp, logs, skipped))
@@ -413,25 +422,16 @@ class Gate:
         if not found:
             return
         stored = [head for head, _, _ in found]
-        min_stamp = self._find_safe_stamp(store, stored, namespace)
+        min_stamp = self.find_safe_stamp(store.weights, namespace, sample_markers(stored))
         for (head, block, version), changed_at in zip(found, self.order.find_changes(stored), strict=True):
             is_suspect = version is None or version.alias is not None or version.stamp < min_stamp or version.stamp < changed_at
             yield head, block, version, is_suspect and self._is_stale(store, head, version, namespace), changed_at
 
-    def _find_safe_stamp(self, store: Store, heads: Sequence[BlockKey], namespace: Namespace) -> int:
-        """Return the stamp from which on neither a floor nor a forgotten change can make one of these values stale."""
+    def find_safe_stamp(self, weights: str, namespace: Namespace, markers: tuple[BlockKey, ...]) -> int:
+        """Return the stamp from which on no floor or forgotten change makes a value with a marker of these heads stale."""
         order = self.order
-        stamp = max(order.puts.own_horizon, order.deletes.own_horizon)
-        if not order.floors:
-            return stamp
-        if order.erased_at and not namespace:  # Each block may have another tenant.
-            return _NEVER
-        for head in sample_markers(heads):
-            for floor in order.floors.select(store.weights, hash_tenant(namespace), head):
-                if floor.scope in order.erased_at:  # An erase also depends on when the block was cached.
-                    return _NEVER
-                stamp = max(stamp, floor.stamp)
-        return stamp
+        floor_stamp = order.floors.find_safe_stamp(weights, hash_tenant(namespace), markers, order.erased_at)
+        return max(floor_stamp, order.puts.own_horizon, order.deletes.own_horizon)
 
     def _is_stale(self, store: Store, key: BlockKey, version: Version | None, namespace: Namespace) -> bool:
         order = self.order

@@ -10,6 +10,7 @@ from random import Random
 from typing import cast
 
 from kvferry._released.pull_handlers import ReleasedPulls
+from kvferry._released.value_listing import list_values
 from kvferry.control import CopyProgress, CopyPrompt, Empty, Lease, OpenGrant, Prefetch
 from kvferry.errors import InvalidRequestError
 from kvferry.handoff import Ticket
@@ -193,6 +194,7 @@ class CacheServices:
             (api.COPY_PROMPT, self._copy_prompt),
             (api.PREFETCH, self._prefetch),
         ]
+        answer_put = partial(value_reads.answer_lookup, is_put=True)
         self.attachment_handlers: rpc.Handlers = [
             (api.ACQUIRE, lambda request, _: leases.acquire(request)),
             (api.EXTEND, lambda request, _: writes.extend(request)),
@@ -204,11 +206,11 @@ class CacheServices:
             (api.COMMIT, lambda request, _: _acknowledge(writes.commit(request))),
             (api.PROBE_BLOCKS, self._probe_blocks),
             (api.DELETE_BLOCKS, lambda keys, _: node.deleter.delete_durably(keys)),
-            (api.DELETE_VALUES, Shortcut(node.deleter.try_delete_values, lambda heads, _: node.deleter.delete_values(heads))),
-            (api.LIST_VALUES, lambda request, _: node.deleter.list_values(request, directory)),
-            (api.LEASE_VALUES, Shortcut(value_reads.try_read, lambda request, _: value_reads.read(request))),
-            (api.RESERVE_VALUES, lambda request, _: value_writes.reserve(request)),
-            (api.COMMIT_VALUES, lambda request, _: value_writes.commit(request)),
+            (api.DELETE_VALUES, Shortcut(node.deleter.delete_values, answer=node.deleter.answer_delete)),
+            (api.LIST_VALUES, lambda request, _: list_values(request, node.deleter, directory)),
+            (api.LEASE_VALUES, Shortcut(value_reads.read, value_reads.try_read, value_reads.answer_lookup)),
+            (api.RESERVE_VALUES, Shortcut(value_writes.reserve, value_writes.try_reserve, answer_put)),
+            (api.COMMIT_VALUES, Shortcut(value_writes.commit, value_writes.try_commit)),
         ]
 
     def create_work(self) -> list[Coroutine[None, None, None]]:

@@ -28,6 +28,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.proto.codec.framed import make_immediate
 from kvferry.types import OwnerId, Role
 
 __all__ = ["PoolServices", "with_low_priority"]
@@ -70,7 +71,7 @@ class PoolServices:
         node = self._node
         return [
             (api.ATTACH, self._attach),
-            (api.RELEASE, self._release),
+            (api.RELEASE, make_immediate(self._release)),
             (api.AWAIT_GRANT, lambda request, _: node.incoming.await_grant(request.grant, request.epoch)),
             (api.PUSH, self._push),
             *engine_handlers.list_transfer_handlers(node),
@@ -173,7 +174,7 @@ class PoolServices:
             self._keeper.wake()  # It restores the pins.
         return joined
 
-    async def _release(self, owner: OwnerId, _: rpc.Call) -> Empty:
+    def _release(self, owner: OwnerId) -> Empty:
         if self._cache is not None:
             self._cache.forget(owner)
         self._node.pushes.release(owner, self._node.state.generation)

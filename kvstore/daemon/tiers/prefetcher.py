@@ -79,6 +79,10 @@ class Prefetcher:
         self._running[task] = wanted
         task.add_done_callback(self._running.pop)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
     async def make_room(self, keys: Sequence[BlockKey], num_blocks: int) -> None:
         """Abort all running prefetches if they may leave too few free blocks for a request.
 

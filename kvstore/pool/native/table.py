@@ -25,7 +25,7 @@ from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION
 from kvferry.kvstore.pool.table import BlockTable
-from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.kvstore.value_heads import make_format_error
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
@@ -58,6 +58,10 @@ class NativeTable(BlockTable):
         self._matched_at = 0
         self._match = self._core.match(())
         self._matched_blocks: list[BlockId] | None = None
+        # The lookups of values that the policy and the predictor have yet to count: that takes longer than answering one.
+        self._num_found = 0
+        self._sampled: list[BlockKey] = []
+        self._missing: list[BlockKey] = []
 
     def grow(self, num_usable: int) -> None:
         self._core.grow(num_usable)
@@ -157,12 +161,23 @@ class NativeTable(BlockTable):
             self._match if blocks is self._matched_blocks else blocks, num_held, counts, namespace, get_tenant(namespace)
         )
 
-    def use_values(self, found: FoundValues, namespace: Namespace, retention_seconds: float, now: float) -> list[BlockKey]:
-        retained_until = now + retention_seconds if retention_seconds else 0.0
-        sampled = self._core.use_values(found, namespace, get_tenant(namespace), retained_until, now)
-        self._follow_releases(now)
-        self._end_retention(now)
-        return sampled
+    def answer_lookup(self, query: LookupQuery, now: float) -> LookupAnswer | None:
+        if (answer := self._core.answer_lookup(*query, now)) is None:
+            return None
+        response, num_found, missing, sampled, is_retained = answer
+        self._num_found += num_found
+        self._sampled += sampled
+        self._missing += missing
+        if num_found and not is_retained:  # The policy must know an evictable block before the next eviction.
+            self._count_lookups(now)
+        if self.quotas.limits:
+            self.enforce_quota(query[-1], 0)
+        return response, num_found, missing
+
+    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
+        evicted = self._core.evict_values(message)
+        self._follow_removals()
+        return evicted
 
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
         core = self._core
@@ -199,6 +214,8 @@ class NativeTable(BlockTable):
         self._end_retention(now)
 
     def pass_time(self, now: float) -> None:
+        if self._num_found or self._missing:
+            self._count_lookups(now)
         self._end_retention(now)
         if self._core.next_expiry() <= now:
             self._core.expire(now)
@@ -287,6 +304,18 @@ class NativeTable(BlockTable):
         )
         check_invariant(all(keys[-1] in stored for keys in self.tree.tails.values()), "each tail must end in a stored block")
 
+    def _count_lookups(self, now: float) -> None:
+        if self._num_found:
+            self._policy.expect_values()
+            self._follow_releases(now)
+        if self._missing:
+            self._sampled += self.select_sampled(tuple(self._missing))
+            self._policy.count_value_misses(self._missing)
+        self.predictor.count_sampled(self._sampled, self._num_found + len(self._missing), self._num_found, now)
+        self._num_found = 0
+        self._sampled = []
+        self._missing = []
+
     def _find_match(self, keys: tuple[BlockKey, ...]) -> Match:
         if keys is not self._matched_keys or self._matched_at != self._core.position:
             self._match = self._core.match(keys)
@@ -311,9 +340,11 @@ class NativeTable(BlockTable):
             self._pinned_tails.pop(key, None)
 
     def _end_retention(self, now: float) -> None:
-        if self._core.num_retained:
-            self._core.end_retention(now, int(self._core.size * MAX_RETAINED_FRACTION))
-            self._follow_releases(now)
+        core = self._core
+        if num_retained := core.num_retained:
+            core.end_retention(now, int(core.size * MAX_RETAINED_FRACTION))
+            if core.num_retained != num_retained:
+                self._follow_releases(now)
 
     def _follow_releases(self, now: float) -> None:
         """Report the blocks that the native core has just made evictable to the eviction policy and the hit predictor."""

@@ -1,6 +1,7 @@
 """Finding values in a pool. The native core must agree with the Python code, which hashes every key."""
 
 import hashlib
+import math
 from random import Random
 
 import numpy as np
@@ -12,9 +13,12 @@ from kvferry.kvstore.eviction.lru import Lru
 from kvferry.kvstore.order.changes import FROM_PEER, ChangeLog
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.values import ValueQuery
-from kvferry.kvstore.value_batches import DEFERRED, MISSING
-from kvferry.kvstore.value_heads import HEAD_MAGIC, NEW_HEADER, Header
-from kvferry.workers.client.store.value_blocks import scatter_values
+from kvferry.kvstore.value_batches import DEFERRED, KEPT, MAX_VALUES, MISSING, LeaseValues, ReserveValues
+from kvferry.kvstore.value_heads import HEAD_MAGIC, NEW_HEADER, Header, get_marker
+from kvferry.proto import daemon_pb2
+from kvferry.proto.codec import api, value_messages
+from kvferry.types import Pin
+from kvferry.workers.client.store.value_blocks import NewValue, scatter_values, write_values
 from kvferry.workers.client.store.value_format import hash_keys
 
 BLOCK = 128
@@ -46,11 +50,27 @@ class Pool:
         self.memory[start + 32 : start + 40] = stamp.to_bytes(8, "little")
 
     def find(self, heads, max_blocks=NUM_BLOCKS, min_stamp=0, logs=(), skipped=()):
-        indexes = [log.get_index() for log in logs]
-        return self.blocks.find_values(ValueQuery(heads, self.memory, BLOCK, max_blocks, min_stamp, indexes, skipped))
+        return self.blocks.find_values(ValueQuery(heads, self.memory, BLOCK, max_blocks, min_stamp, logs, skipped))
+
+    def answer(self, message, now, *, is_put=False, min_stamp=0, may_restore=False):
+        request, _, namespace, _ = native_pool.read_lookup(message, is_put)
+        query = (request, self.memory, BLOCK, NUM_BLOCKS, min_stamp, (), math.inf, lambda _: may_restore, namespace)
+        return self.blocks.answer_lookup(query, now)
 
     def describe(self):
         return {key: (block.id, block.hits, block.retained_until, block.namespace) for key, block in self.blocks.stored().items()}
+
+
+def encode_lookup(heads, retention=3.5):
+    return value_messages.write_request("owner", heads, value_messages.write_lease_options("tenant", retention, True))
+
+
+def encode_put(heads):
+    return value_messages.write_request("owner", heads, value_messages.write_reserve_options("tenant", (300,) * len(heads), 3.5))
+
+
+def decode(method, message):
+    return method.request.read(method.request.message.FromString(bytes(message)))
 
 
 @needs_core
@@ -68,10 +88,89 @@ def test_native_and_python_pools_find_and_retain_the_same_values(run_seed):
             pool.blocks.pass_time(step)
             pool.put(*value)
             found = pool.find(wanted, **options)
-            pool.blocks.use_values(found, "tenant", retention)
-            pool.blocks.check_invariants()
-            results.append((found.sizes, found.whole, found.num_blocks, found.absent, found.partial, pool.describe()))
+            results.append((found.sizes, found.whole, found.num_blocks, found.absent, found.partial))
         assert results[0] == results[1]
+
+        # A lookup in the native core has the effect of a hold and its release.
+        native, python = pools
+        found = python.find(wanted)
+        if found.num_blocks:
+            python.blocks.share_chains("read", found.whole, step, "tenant", counts=True)
+            python.blocks.retain("read", retention)
+            python.blocks.release("read")
+        answer = native.answer(encode_lookup(wanted, retention), step)
+        if found.num_blocks or not found.partial:
+            assert answer == (
+                daemon_pb2.LeaseValuesResponse(sizes=found.sizes).SerializeToString(),
+                found.num_blocks,
+                found.absent,
+            )
+        else:
+            assert answer is None
+        for pool in pools:
+            pool.blocks.pass_time(step)
+            pool.blocks.check_invariants()
+        assert native.describe() == python.describe()
+
+
+@needs_core
+def test_native_core_leaves_stale_values_restores_and_new_puts_to_the_sidecar():
+    pool = Pool()
+    head, absent = b"h" * 16, b"a" * 16
+    pool.put(head, BLOCK, bytes(16), stamp=5)
+
+    def read_sizes(message, **options):
+        answer = pool.answer(message, 1.0, **options)
+        return answer and value_messages.read_held(answer[0])[0]
+
+    assert read_sizes(encode_lookup([head, absent]), min_stamp=5) == [BLOCK, MISSING]
+    assert read_sizes(encode_lookup([head, absent]), min_stamp=6) is None
+    assert read_sizes(encode_lookup([head, absent]), may_restore=True) == [BLOCK, DEFERRED]
+    assert read_sizes(encode_lookup([absent]), may_restore=True) is None
+    assert read_sizes(encode_put([head]), is_put=True) == [KEPT]
+    assert read_sizes(encode_put([head]), is_put=True, min_stamp=6) is None
+    assert read_sizes(encode_put([head, absent]), is_put=True) is None
+
+
+@needs_core
+def test_native_delete_evicts_all_values_or_none():
+    pool = Pool()
+    free, held, pinned, absent = (bytes([number]) * 16 for number in range(4))
+    chains = {head: pool.put(head, BLOCK, bytes(16)) for head in (free, held, pinned)}
+    pool.blocks.share_chains("read", [chains[held]], 0.0, "", counts=True)
+    pool.blocks.pin(chains[pinned], Pin.HARD)
+    for other in (held, pinned, free, b"short"):
+        assert pool.blocks.evict_values(value_messages.write_delete([free, other])) is None
+    response, heads = pool.blocks.evict_values(value_messages.write_delete([absent, free]))
+    assert response == daemon_pb2.DeleteValuesResponse(found=b"\0\1", is_done=True).SerializeToString()
+    assert heads == [absent, free]
+    assert set(pool.blocks.stored()) == {*chains[held], *chains[pinned]}
+
+
+def test_requests_are_those_that_protobuf_reads():
+    heads = (b"h" * 16, b"a" * 16)
+    assert decode(api.LEASE_VALUES, encode_lookup(heads)) == LeaseValues("owner", heads, "tenant", 3.5, only_sizes=True)
+    assert decode(api.RESERVE_VALUES, encode_put(heads)) == ReserveValues("owner", heads, (300, 300), "tenant", 0.0, "")
+    assert decode(api.DELETE_VALUES, value_messages.write_delete(heads)) == heads
+
+
+@needs_core
+@pytest.mark.parametrize("is_put", [False, True])
+def test_native_core_accepts_only_requests_that_the_codec_accepts(run_seed, is_put):
+    random = Random(run_seed)
+    method, encode = (api.RESERVE_VALUES, encode_put) if is_put else (api.LEASE_VALUES, encode_lookup)
+    heads = [random.randbytes(16) for _ in range(MAX_VALUES + 1)]
+    assert native_pool.read_lookup(encode(heads[:-1]), is_put)
+    for wrong in (heads, heads[:2] * 2, [b"short"]):
+        assert native_pool.read_lookup(encode(wrong), is_put) is None
+    for _ in range(3000):
+        message = bytearray(encode(heads[: random.randint(1, 2)]))
+        start = random.randrange(len(message))
+        message[start : start + random.randrange(3)] = random.randbytes(random.randrange(3))
+        if (lookup := native_pool.read_lookup(bytes(message), is_put)) is not None:
+            request = decode(method, message)
+            assert lookup[1:3] == (request.owner, request.namespace)
+            assert set(map(get_marker, lookup[3])) == set(map(get_marker, request.heads))
 
 
 @pytest.mark.parametrize("is_native", [True, False])
@@ -110,6 +209,7 @@ def test_keys_are_hashed_with_blake2b(is_native, monkeypatch):
     digests = [hashlib.blake2b(seed + name, digest_size=16).digest() for name in encoded]
     assert hash_keys(seed, iter(names)) == hash_keys(seed, list(map(bytearray, encoded))) == digests
     assert hash_keys(seed, encoded, b"mark") == [each[:8] + b"mark" + each[12:] for each in digests]
+    assert hash_keys(seed, names, b"mark", 2 * seed) == hash_keys(2 * seed, digests, b"mark")
     with pytest.raises(errors.InvalidRequestError, match="string or bytes"):
         hash_keys(seed, ["key", 1])
 
@@ -129,9 +229,26 @@ def test_values_are_scattered_from_any_blocks_to_any_buffers(is_native, block_by
 
 
 @needs_core
+@pytest.mark.parametrize("block_bytes", [64, 128 << 10])
+def test_native_core_writes_the_same_blocks_as_python(block_bytes, monkeypatch):
+    random = np.random.default_rng(0)
+    values = []
+    for nbytes, alias in ((0, b""), (2 * block_bytes - 64, b"a" * 16), (2 * block_bytes - 63, b"")):
+        parts = np.split(random.integers(1, 256, nbytes, np.uint8), [3, 3, 50])
+        values.append(NewValue(b"h" * 16, parts, nbytes, alias, is_immutable=bool(alias)))
+    pools = np.ones((2, 8 * block_bytes), np.uint8)
+    for pool, is_native in zip(pools, (True, False), strict=True):
+        monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native)
+        write_values(pool, block_bytes, [4, 7, 2, 3, 0, 5], values, b"n" * 16)
+    assert pools[0].tobytes() == pools[1].tobytes()
+
+
+@needs_core
 def test_native_copy_stays_within_the_pool_and_the_buffers():
     pool = np.zeros(2 * BLOCK, np.uint8)
     out = np.zeros(BLOCK, np.uint8)
     for blocks, first, nbytes in (([2], 0, 1), ([0], 1, 0), ([0], 0, BLOCK - 63), ([0, 1], 0, BLOCK + 1)):
         with pytest.raises(ValueError, match=r"outside the pool|too few blocks|too short"):
             scatter_values(pool, BLOCK, blocks, [(first, nbytes, [out])])
+        with pytest.raises(ValueError, match=r"outside the pool|too few blocks|too short"):
+            write_values(pool, BLOCK, blocks[first:], [NewValue(b"", [out], nbytes, b"", is_immutable=False)], bytes(16))

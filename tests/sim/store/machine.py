@@ -149,8 +149,9 @@ class _BlockingSocket:
         self._received += self._buffer[:nbytes]
         self._wake()
 
-    def settimeout(self, seconds):
-        self._seconds = seconds
+    def setsockopt(self, _level, _option, timeout):
+        seconds, microseconds = struct.unpack("ll", timeout)
+        self._seconds = seconds + microseconds / 1e6
 
     def sendall(self, data, _):
         if self._pipe.is_closing():
@@ -165,7 +166,7 @@ class _BlockingSocket:
         if not self._received and not self._is_lost:
             self._loop.block(register)
         if not self._received and not self._is_lost:
-            raise TimeoutError
+            raise BlockingIOError
         received, self._received = self._received, b""
         return received
 

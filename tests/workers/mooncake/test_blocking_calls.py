@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
+from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
+from kvferry.proto.codec import framed
 from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.workers.client.store import blocking_calls, values
 from kvferry.workers.mooncake import client
@@ -24,7 +26,7 @@ def test_each_call_takes_the_fewest_round_trips_and_no_event_loop(open_mooncake,
     store = open_mooncake()
     store.put("first", b"waits for the disk")
     calls = Counter()
-    call = BlockingChannel.call
+    call = BlockingChannel.exchange
 
     def count(channel, method, *arguments):
         calls[method.method] += 1
@@ -34,15 +36,29 @@ def test_each_call_takes_the_fewest_round_trips_and_no_event_loop(open_mooncake,
         calls.clear()
         return method(*arguments), calls.total()
 
-    monkeypatch.setattr(BlockingChannel, "call", count)
+    monkeypatch.setattr(BlockingChannel, "exchange", count)
     monkeypatch.setattr(client, "Job", None)
     assert measure(store.put, "key", make(9000)) == (0, 2)
-    assert measure(store.put, "key", b"other") == (0, 2)
+    assert measure(store.put, "key", b"other") == (0, 1 if native_pool.IS_AVAILABLE else 2)
     assert measure(store.get, "key") == (make(9000), 1)
     assert measure(store.batch_is_exist, ["key", "first", "key"]) == ([1, 1, 1], 1)
     assert measure(store.batch_is_exist, ["absent", "other"]) == ([0, 0], 1)
     assert measure(store.remove, "key", True) == (0, 1)
     assert measure(store.remove, "key") == (NOT_FOUND, 1)
+
+
+@pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
+def test_sidecar_answers_short_calls_without_decoding_them_and_puts_without_a_task(open_mooncake, monkeypatch):
+    store = open_mooncake()
+    store.put("first", b"waits for the disk")
+    monkeypatch.setattr(framed._Served, "_serve", None)
+    assert store.put("key", b"value") == 0
+    monkeypatch.setattr(framed, "_read", None)
+    assert store.put("key", b"other") == 0
+    assert store.batch_is_exist(["absent", "key"]) == [0, 1]
+    assert store.get_size("key") == len(b"value")
+    assert store.remove("key", True) == 0
+    assert store.is_exist("key") == 0
 
 
 def test_call_that_times_out_holds_no_blocks_and_its_response_is_skipped(open_mooncake, start_sidecar, monkeypatch):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
+from typing import cast
 
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.proto.codec.framed import BlockingChannel
@@ -29,7 +31,9 @@ class ThreadChannels:
         self._socket_dir = socket_dir
         self._idle: list[BlockingChannel] = []
         self._busy: set[BlockingChannel] = set()
-        self._numbers = count(1)
+        owner_format = member_owner(RequestId("call-{}"), attachment.attached.membership)
+        self.owners = cast("Iterator[OwnerId]", map(owner_format.format, count(1)))
+        """New IDs under which to hold blocks. The attachment's membership keeps them apart from other clients' IDs."""
 
     def take(self) -> BlockingChannel:
         """Return a channel for the calling thread alone. Raises KvferryError if the session or the client has ended."""
@@ -55,10 +59,6 @@ class ThreadChannels:
         else:
             channel.close()
         self._busy.remove(channel)
-
-    def name_owner(self) -> OwnerId:
-        """Return a new ID under which to hold blocks. The attachment's membership keeps it apart from other clients' IDs."""
-        return member_owner(RequestId(f"call-{next(self._numbers)}"), self.attachment.attached.membership)
 
     def end_session(self) -> None:
         """Detach in the background, because a call has got no response, and the sidecar's state is thus unknown."""

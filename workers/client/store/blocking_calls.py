@@ -13,11 +13,20 @@ from kvferry.common.backports import Self
 from kvferry.control import Lease
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.value_batches import DEFERRED, EXISTS, CommitValues, DeletedValues, LeaseValues, ReserveValues
+from kvferry.kvstore.value_batches import DEFERRED, EXISTS, DeletedValues
 from kvferry.kvstore.value_heads import NONCE_BYTES
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import BlockingChannel
-from kvferry.types import OwnerId
+from kvferry.proto.codec.value_messages import (
+    read_deleted,
+    read_held,
+    read_refused,
+    write_delete,
+    write_lease_options,
+    write_request,
+    write_reserve_options,
+)
+from kvferry.types import BlockId, OwnerId
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.store.blocks import MAX_UNCONFIRMED_SECONDS, count_max_keys
 from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
@@ -56,73 +65,89 @@ class BlockingCalls:
         finally:
             self._channels.give_back(self._channel)
 
-    def read(self, heads: Sequence[BlockKey], take: Take | None, retention: float) -> Sequence[int]:
+    def read(self, heads: Sequence[BlockKey], take: Take | None, retention: float) -> list[int]:
         """Do :meth:`ValueCalls.read`, but return the size of each value or MISSING. Heads may be repeated."""
         sizes = dict.fromkeys(heads, DEFERRED)
+        options = write_lease_options(self._namespace, retention, take is None)
         for wanted in split_batches(tuple(sizes)):
-            batch = tuple(wanted)
+            batch = wanted
             while batch:
-                results = self._read_batch(batch, take, retention)
-                if DEFERRED not in results and len(results) == len(heads):
+                owner = self._holder = next(self._channels.owners)
+                started = time.monotonic()
+                results, blocks = read_held(self._ask(api.LEASE_VALUES, write_request(owner, batch, options)))
+                if blocks and take is not None:
+                    hits = {head: nbytes for head, nbytes in zip(batch, results, strict=True) if nbytes >= 0}
+                    take(self._attachment.arena.array, self._channels.block_bytes, blocks, hits)
+                    self._end_read(owner, started)
+                self._holder = None
+                if len(results) == len(heads) and DEFERRED not in results:
                     return results
                 sizes.update(zip(batch, results, strict=True))
-                batch = tuple(head for head in batch if sizes[head] == DEFERRED)
+                batch = [head for head in batch if sizes[head] == DEFERRED]
                 if len(batch) == len(results):
                     sleep(RETRY_SECONDS)
         return [sizes[head] for head in heads]
 
-    def write(self, values: Sequence[NewValue]) -> list[NewValue]:
-        """Do :meth:`ValueCalls.write`, without a key salt or a retention time."""
-        refused: set[BlockKey] = set()
+    def write(self, values: Sequence[NewValue], kept_seconds: float) -> dict[BlockKey, int]:
+        """Store the values whose heads the sidecar does not have. Return KEPT or EXISTS for each of the other heads.
+
+        The sidecar retains a value for ``kept_seconds`` if it reports it as KEPT.
+        """
+        refused: dict[BlockKey, int] = {}
         for wanted in split_batches(values):
             batch = wanted
             while batch:
-                owner = self._holder = self._channels.name_owner()
-                heads = tuple([value.head for value in batch])
-                sizes = tuple([value.nbytes for value in batch])
-                held = self._ask(api.RESERVE_VALUES, ReserveValues(owner, heads, sizes, self._namespace, 0.0, ""))
-                if reserved := [value for value, result in zip(batch, held.sizes, strict=True) if result >= 0]:
-                    nonce = secrets.token_bytes(NONCE_BYTES)
-                    write_values(self._attachment.arena.array, self._channels.block_bytes, held.blocks, reserved, nonce)
-                    refused.update(self._ask(api.COMMIT_VALUES, CommitValues(owner, tuple([each.head for each in reserved]))))
+                owner = self._holder = next(self._channels.owners)
+                heads, _, sizes, _, _ = zip(*batch, strict=True)
+                options = write_reserve_options(self._namespace, sizes, kept_seconds)
+                results, blocks = read_held(self._ask(api.RESERVE_VALUES, write_request(owner, heads, options)))
+                if blocks:
+                    reserved = [value for value, result in zip(batch, results, strict=True) if result >= 0]
+                    refused.update(dict.fromkeys(self._commit(owner, reserved, blocks), EXISTS))
                 self._holder = None
-                refused.update(head for head, result in zip(heads, held.sizes, strict=True) if result == EXISTS)
-                batch = [value for value, result in zip(batch, held.sizes, strict=True) if result == DEFERRED]
-        return [value for value in values if value.head in refused]
+                deferred = []
+                for value, result in zip(batch, results, strict=True):
+                    if result == DEFERRED:
+                        deferred.append(value)
+                    elif result < 0:
+                        refused[value.head] = result
+                batch = deferred
+        return refused
 
     def lookup(self, keys: tuple[BlockKey, ...], key_salt: str) -> int:
         """Do :meth:`StoreSession.lookup`."""
-        self._holder = self._channels.name_owner()
+        self._holder = next(self._channels.owners)
         request = Lease(self._holder, keys[: count_max_keys(self._attachment)], self._namespace, key_salt=key_salt)
-        num_blocks = len(self._ask(api.LEASE, request))
+        num_blocks = len(self._call(api.LEASE, request))
         if not num_blocks:
             self._holder = None
         return num_blocks
 
-    def delete(self, heads: tuple[BlockKey, ...]) -> DeletedValues:
+    def delete(self, heads: Sequence[BlockKey]) -> DeletedValues:
         """Try once to delete at most one batch of values."""
-        return self._ask(api.DELETE_VALUES, heads)
+        return read_deleted(self._ask(api.DELETE_VALUES, write_delete(heads)))
 
-    def _read_batch(self, heads: tuple[BlockKey, ...], take: Take | None, retention: float) -> tuple[int, ...]:
-        started = time.monotonic()
-        owner = self._holder = self._channels.name_owner()
-        held = self._ask(api.LEASE_VALUES, LeaseValues(owner, heads, self._namespace, retention, take is None))
-        if held.blocks and take is not None:
-            hits = {head: nbytes for head, nbytes in zip(heads, held.sizes, strict=True) if nbytes >= 0}
-            take(self._attachment.arena.array, self._channels.block_bytes, held.blocks, hits)
-            if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:  # See ``confirm_read``.
-                self._ask(api.RELEASE, owner)
-            else:
-                self._channel.post(api.RELEASE, owner)
-        self._holder = None
-        return held.sizes
+    def _end_read(self, owner: OwnerId, started: float) -> None:
+        if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:  # See ``confirm_read``.
+            self._call(api.RELEASE, owner)
+        else:
+            self._channel.post(api.RELEASE, owner)
 
-    def _ask(self, method: rpc.Rpc[Any, T], request: object) -> T:
+    def _commit(self, owner: OwnerId, values: Sequence[NewValue], blocks: Sequence[BlockId]) -> list[BlockKey]:
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        write_values(self._attachment.arena.array, self._channels.block_bytes, blocks, values, nonce)
+        return read_refused(self._ask(api.COMMIT_VALUES, write_request(owner, [value.head for value in values])))
+
+    def _call(self, method: rpc.Rpc[Any, T], request: object) -> T:
+        response = self._ask(method, method.request.write(request).SerializeToString())
+        return method.response.read(method.response.message.FromString(response))
+
+    def _ask(self, method: rpc.Rpc[Any, Any], request: bytes) -> bytes:
         """Call the sidecar, and retry for as long as it reports that it has no free blocks, or that its disk or peer is busy."""
         why = ""
         while (seconds := min(self._deadline - time.monotonic(), VALUE_CALL_SECONDS)) > 0:
             try:
-                return self._channel.call(method, request, seconds)
+                return self._channel.exchange(method, request, seconds)
             except (OutOfBlocksError, OverloadedError) as error:
                 why = f"{error.what}: {error.why}" if error.why else error.what
                 sleep(RETRY_SECONDS)

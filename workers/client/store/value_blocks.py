@@ -73,6 +73,9 @@ def scatter_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], tar
 
 def write_values(pool: Bytes, block_bytes: int, blocks: Sequence[BlockId], values: Sequence[NewValue], nonce: bytes) -> None:
     """Fill ``blocks`` with ``values`` and their headers. They can share a nonce, because it is hashed together with the head."""
+    if native_pool.IS_AVAILABLE:
+        native_pool.write_values(pool, block_bytes, blocks, values, nonce)
+        return
     memory = pool.data
     zeros = _get_zeros(block_bytes)
     first = 0

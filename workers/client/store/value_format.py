@@ -38,16 +38,18 @@ def make_seed(spec: KVSpec, namespace: Namespace) -> bytes:
     return _make_seed(namespace, spec.fingerprint, spec.block_tokens, spec.shard)
 
 
-def hash_keys(seed: bytes, keys: Iterable[str | bytes], marker: bytes = b"") -> list[BlockKey]:
-    """Hash each key after ``seed``, and embed ``marker`` in the results, if given."""
+def hash_keys(seed: bytes, keys: Iterable[str | bytes], marker: bytes = b"", outer_seed: bytes = b"") -> list[BlockKey]:
+    """Hash each key after ``seed``. If they are given, hash the result again after ``outer_seed``, and embed ``marker``."""
     if isinstance(keys, (str, bytes)):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
     try:
         if native_pool.IS_AVAILABLE:
-            return native_pool.hash_names(seed, keys, marker)
+            return native_pool.hash_names(seed, keys, marker, outer_seed)
         heads = hash_names(NAMED_SALT + seed.hex(), keys)
     except (TypeError, ValueError, BufferError):
         raise InvalidRequestError("a key must be a string or bytes", field="keys") from None
+    if outer_seed:
+        heads = hash_names(NAMED_SALT + outer_seed.hex(), heads)
     return [mark_head(head, marker) for head in heads] if marker else heads
 
 
