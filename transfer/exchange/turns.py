@@ -33,6 +33,8 @@ _MIN_PART_BYTES = 1 << 20
 _MAX_PART_SECONDS = 0.24
 _GROWTH = 1.7
 _DECAY = 0.97
+# A hand-off of at most this fraction of a part is too short to make others wait.
+_BRIEF_PARTS = 0.25
 # Parts are sized for this multiple of a slow peer's rate. Smaller ones would themselves keep it slow.
 _HEADROOM = 2
 # Less than this fraction of a part does not keep the link busy until another hand-off has started.
@@ -110,6 +112,10 @@ class Turns(Generic[T]):
     def choose_part_bytes(self, peer: Hashable) -> int:
         rate = min(self._rates.capacity, _HEADROOM * self._rates.get_limit(peer))
         return max(_MIN_PART_BYTES, int(rate * self._part_seconds))
+
+    def is_brief(self, peer: Hashable, num_bytes: int) -> bool:
+        """Return whether a hand-off is too short to make others wait. If it is also alone, it needs no turn."""
+        return is_tiny(num_bytes) or num_bytes <= _BRIEF_PARTS * self.choose_part_bytes(peer)
 
     def note_stall(self) -> None:
         """Record that all parts in flight ended before the next was requested, which left the link idle."""

@@ -37,8 +37,7 @@ _MAX_PEERS = 4096
 # Small parts cost CPU time and help only if loads compete. If none have for a while, this many make one request.
 _MAX_IDLE_PARTS = 12
 _CONTENTION_SECONDS = 60.0
-# A load of at most this fraction of a part should leave the link within these seconds.
-_BRIEF_PARTS = 0.25
+# A brief load should leave the link within these seconds.
 _BRIEF_SECONDS = 0.01
 # A request is too recent to have kept the link busy if its age is below this fraction of the time that a response takes.
 _RECENT = 0.1
@@ -272,9 +271,7 @@ class Receiver:
     def _is_brief(self, demand: Demand) -> bool:
         """Return whether a load is too short to make others wait. If it is also alone, it needs no turn."""
         num_bytes = demand.num_blocks * self._block_bytes
-        if is_tiny(num_bytes):
-            return True
-        return num_bytes <= _BRIEF_PARTS * self._turns.choose_part_bytes(demand.peer) and not self._is_contended()
+        return is_tiny(num_bytes) or (self._turns.is_brief(demand.peer, num_bytes) and not self._is_contended())
 
     def _advance(self, load: Incoming) -> None:
         """Request more of a load or end it, and then go on with the loads that may have waited for it."""

@@ -118,3 +118,23 @@ async def test_request_starts_out_of_turn_before_it_could_time_out_and_the_route
     outcomes.track(0, request, make_ticket("c"), lambda _: None)(response.answer)
     report = await outcomes.get_handoff("c", None)
     assert (report.queue_seconds, report.transfer_seconds) == (91, REPORT.transfer_seconds)
+
+
+@pytest.mark.parametrize(
+    ("part_blocks", "load_tokens", "names", "expected"),
+    [(4, 0, "a", ""), (3, 0, "a", "a"), (4, 1000, "a", "a"), (4, 0, "ab", "b")],
+    ids=["brief", "too long", "has a turn at its receiver", "not alone"],
+)
+def test_lone_brief_request_takes_no_turn(monkeypatch, part_blocks, load_tokens, names, expected):
+    with_turns = []
+    monkeypatch.setattr(Turns, "choose_part_bytes", lambda *_: part_blocks * LAYOUT.block_bytes)
+    monkeypatch.setattr(Turns, "begin_part", lambda _, turn, *__: with_turns.append(turn.name))
+    monkeypatch.setattr("kvferry.transfer.exchange.turns._MIN_PART_BYTES", 1)
+    table = OfferTable(TICKET.target, LAYOUT, 0)
+    for key, name in enumerate(names):
+        table.handle(m.Offer(key, name, (1,)), 0)
+        table.handle(m.Pages(key, 0, 1, m.PageState.READY, (0,)), 0)
+        request = m.Request(name, block_tokens=LAYOUT.block_tokens, num_blocks=1, load_tokens=load_tokens)
+        [push] = table.handle(Send(key, request, make_ticket(name)), 0)
+        assert push.call == key
+    assert with_turns == list(expected)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.handoff import Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.serving.records import OfferRecord, Outbox, SendRecord, Waiters
 from kvferry.transfer.exchange.turns import Turn, Turns, is_tiny
+from kvferry.types import DevicePath, NodeId
 
 # A grant's deadline cannot be extended, so a request waits for its turn only while this fraction of its timeout is left.
 _MIN_TIME_LEFT = 2 / 3
@@ -28,10 +29,13 @@ class SendQueue:
         """Return whether a request may start on its next part. Otherwise it is held."""
         request = send.request
         num_bytes = (ticket.grant.tokens - send.cursor) * self._token_bytes
-        if is_alone and not offer.turns and request.num_segments <= 1 and is_tiny(num_bytes):
+        peer = ticket.target.node, request.path
+        # A request has load_tokens if its decode rank gave it a turn, because the load is long or others compete with it.
+        is_brief = is_tiny(num_bytes) if request.load_tokens else self.turns.is_brief(peer, num_bytes)
+        if is_alone and is_brief and not offer.turns and request.num_segments <= 1:
             return True
         now = self._outbox.now
-        turn = send.turn = send.turn or self._find_turn(send, offer, ticket)
+        turn = send.turn = send.turn or self._find_turn(send, offer, peer)
         waiters = turn.owner
         is_late = send.deadline - now < _MIN_TIME_LEFT * request.seconds
         is_exempt = is_late or request.is_owed or request.is_probe or send.ahead is not None
@@ -92,10 +96,9 @@ class SendQueue:
             waiters.since = inf
             self.turns.waiting.pop(turn, None)
 
-    def _find_turn(self, send: SendRecord, offer: OfferRecord, ticket: Ticket) -> Turn[Waiters]:
+    def _find_turn(self, send: SendRecord, offer: OfferRecord, peer: tuple[NodeId, DevicePath]) -> Turn[Waiters]:
         request = send.request
         terms = offer.terms
-        peer = ticket.target.node, request.path
         if (turn := offer.turns.get(peer)) is None:
             num_missing = max(0, request.num_blocks - request.num_cached) * request.block_tokens
             num_tokens = request.load_tokens or num_missing or sum(terms.lengths) * self._block_tokens
