@@ -802,6 +802,13 @@ RENAMED_MEMBERS: dict[str, _Members] = {
     },
     "kvferry.kvstore.daemon.transfers.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
     "kvferry.kvstore.daemon.blocks.ledger": {"Quarantines": {"tell": "log_new"}},
+    "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": {"evict": "kvferry._released.disk_methods:evict_from_tier"}},
+    "kvferry.kvstore.daemon.tiers.disk_blocks": {
+        "DiskBlocks": {
+            "buffers_free": "kvferry._released.disk_methods:buffers_free",
+            "evict": "kvferry._released.disk_methods:evict_from_blocks",
+        }
+    },
     "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": {"give_up": "cancel"}},
     "kvferry.kvstore.directory.inventory": {"Inventory": {"is_told": "is_reported"}},
     "kvferry.kvstore.holds": {"Block": {"judged": "derive_state"}},

@@ -45,7 +45,6 @@ from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.loading import prepare_changes, read_keys
 from kvferry.kvstore.disk.stripes import DirectoryError, StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
-from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import DiskWrite, OwnerId
@@ -279,24 +278,6 @@ class DiskTier:
             self._is_idle.clear()
             self._wakeup.set()
             await self._is_idle.wait()
-
-    async def evict(self, digits: str) -> int:
-        """Evict a cached prefix from memory and disk, and return the number of evicted blocks.
-
-        ``digits`` selects the prefix by the leading hex digits of its last block's key.
-
-        Raises:
-            InvalidRequestError: ``digits`` matches more than one key.
-            ConfigError: The prefix has a hard pin, which forbids eviction.
-            PeerUnavailableError: The disk stalled or failed, so it may serve the prefix again when it recovers.
-        """
-        if self._is_disabled or self._is_stalled:
-            self._state.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
-        elif (num_evicted := await self._remove(lambda blocks: blocks.evict(digits))) is not None:
-            return num_evicted
-        why = self.describe_failure() or "the sidecar is stopping"
-        where = Where(peer=str(self._state.address))
-        raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the prefix ``keys`` from disk, except for its first ``stored`` blocks, which are already in memory.

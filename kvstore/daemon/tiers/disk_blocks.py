@@ -26,10 +26,8 @@ from itertools import takewhile
 from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.tiers.disk_restore import Restore
 from kvferry.kvstore.disk.backlog import Backlog
@@ -301,22 +299,6 @@ class DiskBlocks:
             if owner in (None, each):
                 restore.abort()
 
-    async def evict(self, digits: str) -> int:
-        """Evict a prefix from memory and disk, and return the number of blocks.
-
-        Blocks that are in use, or that other prefixes share, stay.
-
-        Raises:
-            InvalidRequestError: The hex ``digits`` match more than one key.
-            ConfigError: The prefix has a hard pin.
-        """
-        self._apply_journal()
-        if (first := await Catalog(self.store.ask(lambda pool, _: pool), self.index).find_evictable(digits)) is None:
-            return 0
-        num_evicted = await self.delete((first,)) + self.store.ask(lambda pool, _: pool.evict((first,)))
-        await self.delete((first,))
-        return num_evicted
-
     async def delete(self, keys: Collection[BlockKey]) -> int:
         """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
         await self.catch_up()
@@ -390,10 +372,6 @@ class DiskBlocks:
         end = self.store.position
         while self._apply_step() and get_journal_position(self._backlog.position) < end:  # noqa: ASYNC110 - it yields, and waits for nothing
             await asyncio.sleep(0)
-
-    async def buffers_free(self) -> None:
-        """Wait until no thread uses an I/O buffer. The reads of an aborted restore may still do so after it has returned."""
-        await in_own_thread(self._buffers.wait_until_free)
 
     def _find_written(self, keys: Sequence[BlockKey]) -> list[Record]:
         """Return the records of the longest prefix of ``keys`` whose contents are on disk, and mark them as used."""
