@@ -112,7 +112,7 @@ class DirectoryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def LocateInTurn(self, request_iterator, context):
-        """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long.
+        """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

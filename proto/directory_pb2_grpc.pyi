@@ -44,7 +44,7 @@ class DirectoryServiceStub:
     Locate: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
     """Return the nodes that cache a prefix of a key chain."""
     LocateInTurn: _grpc.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
-    """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
+    """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
     LocateEach: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
@@ -64,7 +64,7 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     Locate: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
     """Return the nodes that cache a prefix of a key chain."""
     LocateInTurn: _aio.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
-    """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
+    """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
     LocateEach: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]  # type: ignore[assignment]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
 
@@ -117,7 +117,7 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_directory_pb2.LocateRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_directory_pb2.LocateResponse], _abc.AsyncIterator[_directory_pb2.LocateResponse]]:
-        """Answer each request as Locate does, in order. A sidecar keeps this stream open, because a new call takes twice as long."""
+        """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
 
     @_abc_1.abstractmethod
     def LocateEach(

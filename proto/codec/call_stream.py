@@ -1,4 +1,4 @@
-"""Makes calls as pairs of messages on one long-lived gRPC stream, which takes less than half the time of a unary call.
+"""Makes calls as pairs of messages on one long-lived gRPC stream, which saves the setup of each unary call.
 
 The stream is only a shortcut for a method that can safely be repeated. It carries one call at a time, so that a slow call delays
 no other, and it reports no error but a timeout: the caller then makes the unary call, which does.
