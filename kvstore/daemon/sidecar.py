@@ -353,9 +353,9 @@ class Sidecar:
         await self._servers.enter_async_context(
             serve_framed(pool.sockets.path, [*attachment, *self._connector.outbound_handlers()])
         )
-        # Drain is also served on the Unix socket, for the engine container's preStop hook.
-        drain = [(api.DRAIN, self._handlers[pool_id.name][api.DRAIN.method])]
-        server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
+        # Drain is also served on the Unix socket, for the engine container's preStop hook. So is the eviction of bad blocks.
+        local = [(method, handler) for method, handler in handlers if method in (api.DRAIN, api.EVICT_PROMPT)]
+        server = await rpc.new_server([attachment, local, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
         self._servers.push_async_callback(server.stop, _STOP_SECONDS)

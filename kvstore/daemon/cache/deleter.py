@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
@@ -140,8 +141,10 @@ class Deleter:
         """Keep a request from reusing KV that an erase, such as of a tenant's data, has invalidated but not yet removed.
 
         Such blocks are evicted, and the request is returned unchanged. If they are in use and cannot be evicted, return a copy of
-        the request without block keys, which forces a cache miss.
+        the request without block keys, which forces a cache miss. A request's keys also end before a block that is being deleted.
         """
+        if not self._deletions.is_empty:
+            request = replace(request, keys=tuple(takewhile(lambda key: not self.is_being_deleted(key), request.keys)))
         is_clear = not self.gate.order.floors or self.gate.clear(request.keys, request.namespace)
         return request if is_clear else replace(request, keys=())
 

@@ -437,6 +437,10 @@ class Gate:
         order = self.order
         if version is not None and self._is_replaced(store, key, version):
             return True
+        # An engine deletes a KV block that it has found bad. The same key may have been stored again since.
+        deleted = order.deletes.find(key) if version is None else 0
+        if deleted and (block := store.peek(key)) is not None and block.stored_at <= order.clock.to_monotonic(deleted):
+            return True
         if not order.floors:
             return False
         if not namespace:
