@@ -234,6 +234,14 @@ class SchedulerSide:
         self._withdrawal_salt = salt
         self._isolate_stale_kv()
 
+    def isolate_request(self, name: RequestId) -> None:
+        """Make a request that has computed NaN share no more KV with others, in either direction."""
+        _isolate(self._records.unfinished[name])
+
+    def withhold_handoff(self, name: RequestId) -> None:
+        """Make the response of a prefill that has computed NaN tell its decode instance to compute the prompt."""
+        self._prefill_planner.withheld.add(name)
+
     def preempt_transfers(self) -> int:
         """Make the next step end all transfers that depend on another process. Return the number of hand-offs that this ends.
 

@@ -31,6 +31,8 @@ class OptionalFeature(StrEnum):
     AUDITS = "audits"
     WITHDRAWAL = "withdrawal"
     """The engine reports NaN logits, and drops its KV when routers have found an instance faulty."""
+    NAN_RECOVERY = "nan_recovery"
+    """The engine keeps KV with NaNs from later requests."""
     HANDOFFS = "handoffs"
     FIRST_TOKEN = "first_token"  # noqa: S105
     """A decode instance sends the token that the prefill instance has sampled, without waiting for a step."""

@@ -72,6 +72,7 @@ class WorkerBase:
     def __init__(self, engine, topology):
         self.vllm_config = engine.config
         self.model_runner = SimpleNamespace(lora_manager=_Adapters(engine.config.lora_config), sample_tokens=_PendingOutput)
+        self.model_runner.sample = lambda *_: None  # The symbolic model computes no NaN.
         self._engine = engine
         self._topology = topology
         self._model = _Weights()

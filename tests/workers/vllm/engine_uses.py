@@ -13,7 +13,7 @@ _FAILOVER = "api_server failover moves_with_kv move_admission"
 # Each file or folder may use the names of the core and of these features. All others belong to the core.
 _OWNERS = {
     "audit/ compat/audit": "audits",
-    "first_token/ compat/first_token": "first_token",
+    "first_token/ compat/first_token": "first_token nan_recovery",
     "resume/ compat/sampling compat/scheduling compat/resume": _FAILOVER,
     "identity/watcher identity/weight_fetcher identity/updates identity/inputs compat/model_share": "weight_updates",
     "compat/weight_status": "api_server weight_status",
@@ -27,6 +27,7 @@ _OWNERS = {
     "compat/shutdown server/shutdown": "api_server moves_at_shutdown",
     "server/middleware server/hooks vllm_plugin": "api_server",
     "withdrawal compat/zeroing": "api_server withdrawal",
+    "nans compat/nans": "nan_recovery",
     "pausing compat/pausing": "pauses",
     "compat/polling": "idle_waits",
     "compat/device_memory handoff/hooks": "page_table_budget",

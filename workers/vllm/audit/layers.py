@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import compress
 from math import prod
 
 import numpy as np
@@ -29,6 +30,7 @@ from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.fingerprint import has_plain_pages
 from kvferry.workers.vllm.packing.pieces import Part, find_held_shards
 from kvferry.workers.vllm.topology import Sharding, Topology
+from kvferry.workers.withdrawal.pages import flag_non_finite
 
 
 class SpanPages:
@@ -112,6 +114,10 @@ class Layer:
     def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
         yield from ()
 
+    def find_non_finite(self, blocks: Sequence[int]) -> list[int]:
+        """Return those of the full ``blocks`` that are known to hold NaN or infinity. This waits for the device."""
+        return []
+
     def _find_heads(self, num_total: int) -> range:
         return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
 
@@ -162,6 +168,13 @@ class StateLayer(Layer):
         blocks = (pages.span.tokens.start // size,)
         for number, count in () if self._is_draft else self._sizes.items():
             yield Pages(self._name, (f"state {number}",), self._topology.rank, size, blocks, count, partial(read, number))
+
+    def find_non_finite(self, blocks: Sequence[int]) -> list[int]:
+        def is_finite(block: int) -> bool:
+            states = compat.view_states(self._engine, self._spec, self.cache[block].view(torch.uint8))
+            return all(state.float().isfinite().all() for state in states.values())
+
+        return [] if self._is_draft else [block for block in blocks if not is_finite(block)]
 
 
 class AttentionLayer(Layer):
@@ -281,6 +294,14 @@ class AttentionLayer(Layer):
             spread[:, self._dcp_rank] = turns
             rows = spread.flatten(0, 2)
         return rows.narrow(0, start % per_block, stop - start)
+
+    def find_non_finite(self, blocks: Sequence[int]) -> list[int]:
+        decode = self._decode
+        if decode is None or self._is_draft:
+            return []
+        ids = upload(np.array(blocks, np.int64), self.cache.device)
+        flags = flag_non_finite(lambda batch: decode(self.cache.index_select(0, batch).view(torch.uint8)), ids, self._page_bytes)
+        return list(compress(blocks, flags))
 
     def _clear_other_tokens(self, page: torch.Tensor, valid: range) -> None:
         """Zero the tokens of other requests and later steps in a copied page of shape ``[heads, tokens, content]``."""

@@ -158,7 +158,8 @@ def _watch_output(pending: Any, on_sampled: OnSampled) -> None:
 
 def _read_tokens(output: Any) -> dict[str, int]:
     rows = zip(getattr(output, "req_ids", ()), getattr(output, "sampled_token_ids", None) or (), strict=False)
-    return {req_id: int(tokens[0]) for req_id, tokens in rows if len(tokens)}
+    nans = getattr(output, "num_nans_in_logits", None) or {}
+    return {req_id: int(tokens[0]) for req_id, tokens in rows if len(tokens) and not nans.get(req_id)}
 
 
 class LegacyBatch:

@@ -36,6 +36,7 @@ _FEATURES = (
     caches.CACHE_FEED,
     caches.AUDITS,
     caches.WITHDRAWAL,
+    caches.NAN_RECOVERY,
     pauses.PAUSES,
     handoffs.IDLE_WAITS,
 )

@@ -10,7 +10,7 @@ from kvferry.workers.vllm.features.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm import withdrawal
+    from kvferry.workers.vllm import nans, withdrawal
     from kvferry.workers.vllm.audit import hooks as audit_hooks
     from kvferry.workers.vllm.cache import hooks as cache_hooks
     from kvferry.workers.vllm.compat import cache_feed
@@ -22,6 +22,7 @@ else:
     cache_feed = LateModule("kvferry.workers.vllm.compat.cache_feed")
     handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
     server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    nans = LateModule("kvferry.workers.vllm.nans")
     withdrawal = LateModule("kvferry.workers.vllm.withdrawal")
 
 _FOLLOW = "to follow the prefix cache"
@@ -150,6 +151,19 @@ _ZEROING_PATCHES = tuple(
     Patch(name, _ZERO, "a call that turns on the zeroing of new blocks")
     for name in (f"{names.SCHEDULER}needs_kv_cache_zeroing", f"{names.MANAGERS}SingleTypeKVCacheManager._record_new_block_ids")
 )
+_ZEROING_NEEDS = (
+    *(patch.need for patch in _ZEROING_PATCHES),
+    *declare_needs(
+        _ZERO,
+        {
+            names.CORE: "collective_rpc",
+            names.SCHEDULER: "kv_cache_manager",
+            names.CACHE_MANAGER: "coordinator",
+            names.MANAGERS: "FullAttentionManager",
+            "vllm.v1.core.kv_cache_coordinator:": "KVCacheCoordinator.single_type_managers",
+        },
+    ),
+)
 
 WITHDRAWAL = Feature(
     OptionalFeature.WITHDRAWAL,
@@ -158,17 +172,7 @@ WITHDRAWAL = Feature(
     requires=(OptionalFeature.API_SERVER,),
     needs=(
         Need("vllm.v1.engine.core:EngineCore", "to receive withdrawals"),
-        *(patch.need for patch in _ZEROING_PATCHES),
-        *declare_needs(
-            _ZERO,
-            {
-                names.CORE: "collective_rpc",
-                names.SCHEDULER: "kv_cache_manager",
-                names.CACHE_MANAGER: "coordinator",
-                names.MANAGERS: "FullAttentionManager",
-                "vllm.v1.core.kv_cache_coordinator:": "KVCacheCoordinator.single_type_managers",
-            },
-        ),
+        *_ZEROING_NEEDS,
     ),
     parts=(
         Part(
@@ -197,5 +201,69 @@ WITHDRAWAL = Feature(
             start=withdrawal.RankHooks,
         ),
         Part(Place.API_SERVER, CORE_CALLS, start=withdrawal.start_in_server),
+    ),
+)
+
+_FLAG = "to name the requests with NaNs"
+_RESTART = "to compute a request with NaNs again"
+
+NAN_RECOVERY = Feature(
+    OptionalFeature.NAN_RECOVERY,
+    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached, stored and handed off like any other.",
+    needs=(
+        *_ZEROING_NEEDS,
+        Need("vllm.v1.outputs:ModelRunnerOutput.num_nans_in_logits", _FLAG),
+        *declare_needs(
+            _RESTART,
+            {
+                "vllm.v1.engine.core:": "EngineCore",
+                names.SCHEDULER: "running _preempt_request(request,timestamp,drop_stale_output)",
+                names.CACHE_MANAGER: "get_block_ids",
+                names.REQUEST: "drop_stale_output num_in_flight_tokens num_stale_output_tokens",
+            },
+        ),
+    ),
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            needs=(
+                Need(f"{names.SCHEDULER}prev_step_scheduled_req_ids", _RESTART, is_optional=True),
+                Need(f"{names.PARALLEL_CONFIG}distributed_executor_backend", "to tell whether the scheduler reaches all ranks"),
+            ),
+            patches=(
+                *_ZEROING_PATCHES,
+                Patch(f"{names.SCHEDULER}update_from_output", _RESTART, "a connector hook that can reject a step's output"),
+            ),
+            start=nans.NanRecovery,
+        ),
+        Part(
+            Place.WORKER,
+            needs=(
+                Need(f"{names.WORKER_BASE}model_runner", _FLAG),
+                Need("vllm.v1.worker.gpu.sample.output:SamplerOutput.num_nans", _FLAG),
+                *declare_needs(_FLAG, {"vllm.v1.worker.gpu.input_batch:InputBatch.": "num_reqs query_start_loc"}),
+                *declare_needs(
+                    _FLAG,
+                    {
+                        "vllm.v1.worker.gpu_model_runner:GPUModelRunner.": "input_batch query_start_loc use_async_scheduling",
+                        "vllm.v1.worker.gpu_input_batch:InputBatch.": "req_ids",
+                        "vllm.v1.utils:CpuGpuBuffer.": "gpu",
+                    },
+                    is_optional=True,  # Only the V1 runner has these.
+                ),
+            ),
+            patches=(
+                # The runner's class depends on the platform, so the feature checks the object when it starts.
+                Patch("vllm.v1.worker.gpu.model_runner:GPUModelRunner.sample", _FLAG, _NAN_COUNT, is_optional=True),
+                Patch("vllm.v1.worker.gpu_model_runner:GPUModelRunner._bookkeeping_sync", _FLAG, _NAN_COUNT, is_optional=True),
+                Patch(
+                    f"{names.WORKER_BASE}kvferry_find_bad_blocks",
+                    "to search blocks for NaNs",
+                    "RPCs that a connector can register",
+                    is_optional=True,
+                ),
+            ),
+            start=nans.start_in_rank,
+        ),
     ),
 )

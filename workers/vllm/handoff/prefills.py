@@ -55,6 +55,7 @@ class PrefillPlanner:
         compute_digest: Callable[[Record, int], bytes],
         has_checksums: bool,
     ) -> None:
+        self.withheld: set[RequestId] = set()  # The unfinished prefills whose KV is bad.
         self._records = records
         self._groups = groups
         self._topology = topology
@@ -157,6 +158,8 @@ class PrefillPlanner:
         request = record.request
         prefill = record.prefill
         is_kept = record.is_offered
+        is_withheld = record.id in self.withheld
+        self.withheld.discard(record.id)
         if prefill is None or (prefill.is_first and not is_kept):
             return False, None
         if is_kept:
@@ -164,6 +167,9 @@ class PrefillPlanner:
             if not has_succeeded(request):
                 self.withdraw(record)
                 return True, None
+            if is_withheld:
+                self.withdraw(record)
+                return True, {"do_remote_prefill": False, "do_remote_decode": False}
         tokens = request.num_prompt_tokens if prefill.is_cut else 0
         source = Source(engine, (), prefill.name, tokens=tokens, may_share=may_share, num_outputs=prefill.num_outputs)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)

@@ -87,6 +87,7 @@ _COUNTERS = {
     "fetched_prompts": "Requests that loaded a cached prefix from the KV store.",
     "lost_prompts": "Requests whose hand-off or store read failed or was refused.",
     "unidentified_prompts": "Requests that shared no KV because the engine's weights could not be identified.",
+    "nan_requests": "Requests that have computed NaN, from their own input, bad cached KV or a fault.",
     "timed_prefill_tokens": "Prompt tokens of the large prefill steps, which are timed.",
     "timed_prefill_seconds": "Seconds that those tokens took.",
 }

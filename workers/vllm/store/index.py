@@ -33,6 +33,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owner
 from kvferry.workers.features import report_off, report_on
+from kvferry.workers.session.discarding import discard_blocks
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.events import MAX_RETRACTED, RankBlockTracker, describe_block
@@ -40,6 +41,7 @@ from kvferry.workers.vllm.store.messages import (
     CHAIN,
     HIT_TAIL,
     Answer,
+    Discard,
     Expect,
     Find,
     Order,
@@ -96,12 +98,14 @@ class _Prompt:
     """A prompt for which a store pool keeps blocks allocated.
 
     ``units`` are its prefix hashes. ``last`` is the task of its latest store operation, for which the next operation waits.
+    ``first_bad`` is the unit from which its blocks are to be deleted after their release.
     """
 
     find: Find
     units: Sequence[BlockKey] = ()
     parts: dict[int, _Part] = field(default_factory=dict)
     last: asyncio.Task[None] | None = None
+    first_bad: int | None = None
 
 
 class Indexes:
@@ -250,6 +254,7 @@ class _Index:
         self._tracker = RankBlockTracker()
         self._generation = 0
         self._following: asyncio.Task[None] | None = None
+        self._discarding: set[BlockKey] = set()  # The first bad block of each deletion in progress.
 
     @property
     def is_sending(self) -> bool:
@@ -287,8 +292,12 @@ class _Index:
                 await self._seal(prompt, order)
             elif isinstance(order, Expect):
                 await self._expect(prompt)
+            elif isinstance(order, Discard):
+                prompt.first_bad = order.first
             else:
                 await self._release(prompt)
+                if prompt.first_bad is not None:
+                    _ = self._tasks.spawn(self._discard(prompt, prompt.first_bad))
         except KvferryError as error:
             log.debug("the KV store refused a request: %s", logs.shown(request=order.request, why=error))
         except Exception:
@@ -488,6 +497,21 @@ class _Index:
         finally:
             if self._prompts.get(prompt.find.request) is prompt:
                 del self._prompts[prompt.find.request]
+
+    async def _discard(self, prompt: _Prompt, unit: int) -> None:
+        """Delete a prompt's blocks from ``unit`` on. That waits for their other readers, so nothing may wait for it."""
+        chains = self._chains
+        keys = prompt.parts[CHAIN].keys
+        first = unit * chains.blocks_per_unit
+        if not keys:  # The model has only recurrent states.
+            keys = chains.derive_keys(prompt.units, chains.list_tail([unit + 1]))
+        if keys[first] in self._discarding:
+            return
+        self._discarding.add(keys[first])
+        try:
+            await discard_blocks(self._access.directory, keys, first)
+        finally:
+            self._discarding.remove(keys[first])
 
     def _publish(self, prompt: _Prompt, first: int) -> None:
         """Queue the KV events that report a prompt's blocks as stored, from block index ``first`` on.

@@ -148,7 +148,15 @@ class Release:
     request: RequestId
 
 
-Order = Find | Reserve | Seal | Expect | Release
+@dataclass(frozen=True, slots=True)
+class Discard:
+    """Asks a pool to delete a prompt's blocks once it has released them, from unit ``first`` on, because that one is bad."""
+
+    request: RequestId
+    first: int
+
+
+Order = Find | Reserve | Seal | Expect | Discard | Release
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from kvferry.workers.vllm.store.messages import (
     HIT_TAIL,
     Answer,
     Copy,
+    Discard,
     Expect,
     Find,
     Inputs,
@@ -258,6 +259,14 @@ class StorePlanner:
             if is_writing and not prompt.find.skip_restore:  # A pool expects the blocks of a mere write from the start.
                 self._orders.append(Expect(request))
             self._settle(prompt)
+
+    def abandon(self, request: RequestId, first_bad: int | None) -> None:
+        """Publish no more of a request's writes. If ``first_bad`` is a unit, also delete the stored prompt from there on."""
+        if (prompt := self._prompts.get(request)) is None:
+            return
+        if first_bad is not None:
+            self._orders.append(Discard(request, first_bad))
+        self._fail(prompt)
 
     def cancel_waiting(self) -> None:
         """Cancel the writes to the KV store that still wait for its pools to allocate room."""

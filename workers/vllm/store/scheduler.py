@@ -7,7 +7,7 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 
@@ -93,6 +93,7 @@ class StoreScheduler:
         # For each request whose KV store hit was reported to vLLM, the number of tokens that vLLM's own prefix cache had at that
         # time. The read from the store starts after those tokens.
         self._offered: dict[RequestId, int] = {}
+        self._loaded: dict[RequestId, range] = {}  # The tokens that each request has last read from the store.
         # The time at which each request began to wait for its store lookup. It is kept only for requests with a long hit in
         # vLLM's prefix cache, which stop waiting once computing the rest of the prompt would have been faster.
         self._waiting_since: dict[RequestId, float] = {}
@@ -224,6 +225,19 @@ class StoreScheduler:
         """Plan the store read of the ``num_tokens`` tokens that follow the request's hit in vLLM's prefix cache."""
         num_cached = self._offered.get(name := RequestId(request.request_id), 0)
         self._planner.read(name, num_cached, num_cached + num_tokens, tables)
+        self._loaded[name] = range(num_cached, num_cached + num_tokens)
+
+    def abandon(self, name: RequestId, bad_tokens: Iterable[int] = ()) -> None:
+        """Make a request that has computed NaN go on without the store, and publish nothing that it is still writing.
+
+        ``bad_tokens`` has the first token of each of its blocks that is proved bad. Only those that came from the store are
+        deleted there, because the store's copy of any other may be good.
+        """
+        loaded = self._loaded.pop(name, range(0))
+        units = [token // self.chains.unit_tokens for token in bad_tokens if token in loaded]
+        self._tails.forget(name)
+        self._planner.abandon(name, min(units, default=None))
+        self._send_orders()
 
     def finish_request(self, request: Request, tables: Tables, weights: str | None) -> None:
         """End a finished request's use of the store, and store its output's KV for the conversation's next turn.
@@ -246,6 +260,7 @@ class StoreScheduler:
                 self._tails.store_response(find.request, request, boundary, tables)
         self._tails.forget(name)
         self._offered.pop(name, None)
+        self._loaded.pop(name, None)
         self._waiting_since.pop(name, None)
         self._planner.finish(name)
         self._send_orders()

@@ -31,10 +31,10 @@ async def check_withdrawal(pool):
             listing = (await http.post("/admin/api/ListOperations", json={})).json()
             return [(each["action"], each["state"]) for each in listing["operations"]] == [("withdraw", "succeeded")]
 
-        holder = Stream(prompts[0], 800)  # It keeps the bad blocks in use.
+        holder = Stream(prompts[0], 800)  # It keeps blocks from before the withdrawal in use.
         holding = group.create_task(holder.read(http))
         await wait_for_tokens(holder, 2)
-        assert holder.tokens[:2] != expected[0], "the bad KV was not handed off"
+        assert holder.tokens[:2] == expected[0], "the decode instance has used the bad KV"
         await wait_until(has_withdrawn, "the router has withdrawn an instance")
         readiness = (await http.get("/ready")).json()
         assert (readiness["prefill"], readiness["decode"]) == ({faulty.url: False}, {healthy.url: True})

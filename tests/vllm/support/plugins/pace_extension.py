@@ -1,5 +1,7 @@
 """A vLLM worker extension that fixes the duration of steps, or spoils them. Tests call it through ``/collective_rpc``."""
 
+import itertools
+import math
 import time
 
 
@@ -28,7 +30,21 @@ class PaceExtension:
 
         runner.execute_model = execute_model
 
-    def compute_nans(self):
-        """Act like a faulty GPU: the weights stay as they are, and all new KV is NaN."""
+    def compute_nans(self, num_steps="inf", num_clean_steps=0):
+        """Act like a faulty GPU: the weights stay as they are, and all new KV is NaN for a number of steps."""
+        numbers = itertools.count(-int(num_clean_steps))
         norm = self.get_model().model.layers[0].input_layernorm
-        norm.register_forward_hook(lambda _, __, output: output * float("nan"))
+        norm.register_forward_hook(lambda _, __, output: output * math.nan if 0 <= next(numbers) < float(num_steps) else output)
+
+    def compute_nans_for(self, token):
+        """Act like a model in which one token overflows, so that a client can provoke NaN."""
+        embedding = self.get_model().model.embed_tokens
+        embedding.register_forward_hook(lambda _, ids, output: output.masked_fill((ids[0] == int(token))[:, None], math.nan))
+
+    def hide_nans(self, num_steps):
+        """Act like a release that does not notice NaNs, and therefore stores and hands off their KV."""
+        model = self.get_model().model
+        numbers = itertools.count()
+        model.norm.register_forward_hook(
+            lambda _, __, output: (output[0].nan_to_num(), output[1]) if next(numbers) < int(num_steps) else output
+        )

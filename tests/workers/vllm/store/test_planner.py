@@ -11,7 +11,7 @@ from kvferry.keys import Fingerprint, block_keys
 from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
-from kvferry.workers.vllm.store.messages import CHAIN, Answer, Expect, Find, Inputs, Release, Seal, StoreReport
+from kvferry.workers.vllm.store.messages import CHAIN, Answer, Discard, Expect, Find, Inputs, Release, Seal, StoreReport
 from kvferry.workers.vllm.store.planner import StorePlanner
 from tests.fakes.vllm_store import BlockPool
 
@@ -145,3 +145,17 @@ def test_store_keys_of_additional_cache_groups_and_of_media_follow_the_documente
     assert chains.list_tail([2]) == [Entry(0, 2), Entry(0, 3)]
     digest = blake(units[1], struct.pack("<II", 0, 1))
     assert chains.derive_keys(units, [Entry(0, 3)]) == (digest[:8] + b"tail" + digest[12:],)
+
+
+@pytest.mark.parametrize("first_bad", [None, 1])
+def test_abandoned_prompt_publishes_no_write_and_deletes_only_what_is_proved_bad(first_bad):
+    planner, _ = start(4)
+    for name in POOLS:
+        answer(planner, name, 4, 2)
+    planner.write_chain("r", 4 * SIZE, [range(1, 5)])
+    _, [write] = planner.take_copies()
+    planner.abandon("r", first_bad)
+    assert planner.take_orders() == (() if first_bad is None else (Discard("r", first_bad),))
+    planner.apply(StoreReport(copies=((write.number, True),) * NUM_RANKS))
+    assert planner.take_orders() == (Release("r"),)
+    assert not planner.is_busy

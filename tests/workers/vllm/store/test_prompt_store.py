@@ -219,3 +219,32 @@ async def test_save_to_the_store_keeps_its_gpu_blocks_and_gives_no_hits_until_th
     await engine.compute(range(9, 9 + SIZE), [[5]])
     await wait_for_counts(cluster.node, 4)
     assert not engine.pool.num_held
+
+
+@pytest.mark.slow
+async def test_bad_blocks_leave_all_stores_after_their_readers_and_can_be_stored_again(cluster):
+    peer = await cluster.sidecar("b", store_bytes=STORE_BYTES)
+    source = await cluster.start(at="b")
+    engine = await cluster.start()
+    tokens = range(4 * SIZE)
+    await source.compute(tokens, [[1, 2, 3, 4]], prefill_seconds=0.3)
+    await eventually(lambda: engine.load(tokens, [[1, 2, 3, 4]]), "a hit", 60)
+    finder, reader = make_request(tokens), make_request(tokens)
+    for request in (finder, reader):
+        assert await engine.add(request, SIZE) == 3 * SIZE
+    assert await engine.read(finder, 3 * SIZE, [[1, 2, 3, 4]])
+    engine.scheduler.abandon(finder.request_id, [0, 2 * SIZE, 3 * SIZE])  # The first block has not come from the store.
+    engine.finish(finder)
+    await engine.settle()
+    await wait_for_counts(peer, 2)
+
+    async def misses_bad_blocks():
+        return await engine.load(tokens, [[5, 6, 7, 8]]) == 2 * SIZE
+
+    await eventually(misses_bad_blocks, "new requests miss the blocks that are still in use")
+    engine.finish(reader)
+    await wait_for_counts(cluster.node, 2)
+    assert await engine.compute(tokens, [[1, 2, 11, 12]]) == 2 * SIZE
+    await wait_for_counts(cluster.node, 4)
+    await eventually(lambda: source.load(tokens, [[1, 2, 13, 14]], 2 * SIZE), "the peer hits the new blocks", 20)
+    assert np.array_equal(source.get([13, 14]), engine.get([11, 12]))
