@@ -188,6 +188,7 @@ class ProxyBackend(ABC, Generic[M]):
             ):
                 if self._absent_since.pop(name, None) is not None and name not in self._watches:
                     monitor.note_return()
+                    monitor.forget_weights()
                 instances.append(monitor.instance)
             elif name in self._watches:
                 continue

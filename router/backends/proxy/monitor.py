@@ -125,6 +125,7 @@ class ProxyMonitor:
         self._weight_version = ""
         self._listed_at = -math.inf
         self._down_at = -math.inf
+        self._forgot_weights_at = -math.inf
         self._catalog = catalog
         self._clock = clock
         self._registry = registry
@@ -209,6 +210,13 @@ class ProxyMonitor:
         """Read its weights and whether it is paused, as of this call. Raises KvferryError."""
         raise NotImplementedError
 
+    def forget_weights(self) -> None:
+        """Distrust what the instance has reported, because it has not responded or was not checked, and may have restarted."""
+        self.weight_name = ""
+        self.wanted_revision = None
+        self.is_responding = False
+        self._forgot_weights_at = self._clock.now()
+
     def was_down_after(self, moment: float) -> bool:
         return max(self.reset_at, self._down_at) > moment
 
@@ -254,12 +262,6 @@ class ProxyMonitor:
     def _note_weights(self, name: str) -> None:
         self.weight_name = name
         self.is_responding = True
-
-    def _forget_weights(self) -> None:
-        """The instance has not responded, so it may come back with other weights."""
-        self.weight_name = ""
-        self.wanted_revision = None
-        self.is_responding = False
 
     def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Change the names in the instance's model list to those that clients use."""

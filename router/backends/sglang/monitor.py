@@ -119,7 +119,7 @@ class Monitor(ProxyMonitor):
             raise
         except KvferryError as error:
             self._settings = []
-            self._forget_weights()
+            self.forget_weights()
             self._is_hung = isinstance(error, HungError)
             if isinstance(error, PeerUnavailableError) and not self._is_hung:
                 self.reset_at = self._clock.now()
@@ -141,7 +141,7 @@ class Monitor(ProxyMonitor):
         except (TimeoutError, ValueError, LookupError, TypeError) as error:
             raise PeerUnavailableError("the instance has not reported its weights", where=self._where, why=repr(error)) from None
         except PeerUnavailableError:
-            self._forget_weights()
+            self.forget_weights()
             raise
         self._registry.set_paused(self.client.name, is_paused=is_paused)
 

@@ -284,7 +284,7 @@ class Monitor(ProxyMonitor):
                     next_scrape = now() + _IDLE_SCRAPE_SECONDS
         except PeerUnavailableError as failure:
             self._is_down = True
-            self._forget_weights()
+            self.forget_weights()
             self.reset_at = now()
             self._scraper.reset()
             self._steps = StepReports()
@@ -293,7 +293,7 @@ class Monitor(ProxyMonitor):
             raise
         except TimeoutError:
             self._is_frozen = True
-            self._forget_weights()
+            self.forget_weights()
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
             if self._count_pending_seconds() >= self._stall_seconds:
                 self._report_stall(self.client.name, error)
@@ -363,7 +363,7 @@ class Monitor(ProxyMonitor):
         except TimeoutError:
             raise PeerUnavailableError("the instance has not reported its weights", where=Where(peer=self.client.name)) from None
         except PeerUnavailableError:
-            self._forget_weights()
+            self.forget_weights()
             raise
 
     async def fetch_weight_salt(self) -> str | None:
@@ -385,8 +385,8 @@ class Monitor(ProxyMonitor):
 
     def _publish_weights(self) -> None:
         latest = self._weight_reports.latest
-        # A report from before a failed check may be that of an earlier process.
-        if self._weight_reports.reported_at >= self.reset_at:
+        # An older report may be that of an earlier process.
+        if self._weight_reports.reported_at >= self._forgot_weights_at:
             self._note_weights("" if latest.failure else latest.name)
         self._weight_version = latest.version
         self._update_setting("weight_version", self._weight_reports.pairing_version)

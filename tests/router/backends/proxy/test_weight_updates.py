@@ -149,6 +149,22 @@ async def test_rolling_update_keeps_serving_and_stops_at_a_failure(fleet):
     await eventually(lambda: fleet.router.router.backend._proxies[fleet.engine].weights.get("m").is_done, "the roll ends", 60)
 
 
+async def test_silent_instance_holds_up_no_other_and_is_resumed_when_it_returns(fleet):
+    await fleet.start()
+    silent = fleet.servers["d"]
+    silent.gate.clear()
+    updating = asyncio.create_task(fleet.update(1))
+    await eventually(lambda: "load" in silent.calls, "the load begins", 60)
+    assert await fleet.generate(2) == {1}
+    silent.is_down = True
+    silent.gate.set()
+    assert (await updating).status_code >= 500
+    assert (await fleet.update(1)).status_code == 200
+    assert silent.is_paused
+    silent.is_down = False
+    await fleet.wait_for(1)
+
+
 async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
     await fleet.start()
     await fleet.update(1)
