@@ -111,12 +111,10 @@ class Operators:
     async def pause(self, instance, event):
         """Pause an instance in any mode, whatever else happens to it."""
         mode = self._world.trainer.rng.choice(PAUSE_MODES[self._world.plan.engine])
-        instance.process.start(instance.control.pause(mode))
-        await self._wake_up(instance, event)
+        await self._suspend(instance, event, instance.control.pause(mode))
 
     async def sleep(self, instance, event):
-        instance.process.start(instance.control.sleep())
-        await self._wake_up(instance, event)
+        await self._suspend(instance, event, instance.control.sleep())
 
     async def restart_router(self, _, event):
         """Kill the router that has got the trainer's last call, or the oldest, and start another one only afterwards."""
@@ -183,11 +181,11 @@ class Operators:
         instance.weights_name = weights
         return weights
 
-    async def _wake_up(self, instance, event):
+    async def _suspend(self, instance, event, pausing):
+        call = instance.process.start(pausing)
         await asyncio.sleep(event.seconds)
-        while instance.is_stalled and not instance.is_dead:  # noqa: ASYNC110
+        while not (call.done() or instance.is_dead):  # noqa: ASYNC110
             await asyncio.sleep(1)
-        await asyncio.sleep(1)
         if not instance.control.is_in_update:
             instance.process.start(instance.control.wake_up())
 

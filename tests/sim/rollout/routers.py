@@ -27,6 +27,7 @@ from tests.sim.rollout.directory import Connection
 from tests.sim.rollout.network import Session
 from tests.sim.rollout.server import CHAT_PATH
 
+_START_SECONDS = 5.0
 _HANDOFF_WEIGHTS = Terms._make(30.0 if name in ("stall", "mixing") else 1.0 for name in Terms._fields)
 
 
@@ -38,7 +39,7 @@ class Router:
         prefill, decode = (tuple(f"http://{slot}" for slot in listed if slot[0] in roles) for roles in ("pb", "db"))
         self._config = RouterConfig(prefill=prefill, decode=decode, engine=Engine(plan.engine))
         clock = SimClock(world.loop)
-        self.started_at = world.now()
+        self._started_at = world.now()
         self.is_stopping = False
         self._directory = Connection(world.directory, clock)
         # Routers that have only URLs have no directory to share.
@@ -73,6 +74,11 @@ class Router:
             self.cluster.shared._clock_offset = 0.0  # Without a directory, it would follow the real time.
             loops.append(self.backend.weight_updater.run())
         self._tasks = [world.loop.create_task(each) for each in loops]
+
+    @property
+    def is_starting(self):
+        """Whether a Service would not use it yet. An older router gets requests even if it has lost its instances."""
+        return self._world.now() < self._started_at + _START_SECONDS and not self.cluster.registry.is_ready()
 
     async def stop(self, *, is_killed):
         """Exit after the last request. If it is killed, its connections close, and the other routers receive no more of it."""

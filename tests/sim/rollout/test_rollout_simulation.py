@@ -79,6 +79,11 @@ def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
     assert done.returncode == 0, done.stdout
 
 
+def test_drained_instance_that_returns_with_the_original_weights_gets_no_requests():
+    done = simulate("--first=2000383", "--seeds=1", has_trainers=True)
+    assert done.returncode == 0, done.stdout
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_rollout_simulation_finds_an_injected_bug(name):

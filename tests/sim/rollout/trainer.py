@@ -78,7 +78,7 @@ class Trainer:
             await asyncio.sleep(self.rng.choice((0, 1)))
 
     async def _call(self, wanted="", **fields):
-        """Call any router that is ready, as through a Service, or any at all."""
+        """Call any router. ``wanted`` is the version that the call means, if it does not name it."""
         world = self._world
         router = self.rng.choice(await world.wait_for_routers())
         request = pb.UpdateWeightsRequest(**fields)

@@ -30,8 +30,10 @@ def check_request(world, history):
     since = history.sent_at - _SETTLED_SECONDS
     is_complete = len(world.instances) == len(world.plan.slots) and not world.directory.has_hidden_news
     is_healthy = all(each.is_intact_since(since) for each in world.instances)
-    is_early = history.sent_at < history.router.started_at + 1  # A Service would not have used that router yet.
-    if history.error and is_complete and is_healthy and not (history.was_aborted or is_early):
+    # Clearing an unfinished update can leave SGLang without a pair that has the same weights.
+    is_cleared = any(not each.version for each in world.trainer.updates)
+    may_lack_pair = world.plan.engine == "sglang" and is_cleared and len({each.weights_name for each in world.instances}) > 1
+    if history.error and is_complete and is_healthy and not (history.was_aborted or may_lack_pair):
         return f"lost: no instance had a fault, but {history.error}"
     training = world.plan.training
     waits = not training.calls_engines and all(each.in_flight == "wait" for each in training.steps)
@@ -70,15 +72,12 @@ def check_routers_call(world, instance, path):
 
 async def watch_updated(world):
     """Check that an instance which is updated and resumed serves, however long the others take."""
+    since = {}
     while not world.totals["router stops"]:
-        for router in world.routers:
-            order = router.backend.weights.get("m")
-            for url in router.cluster.registry.outdated:
-                instance = world.by_url.get(url)
-                since = world.now() - _SETTLED_SECONDS
-                is_ready = instance and instance.is_serving and instance.is_intact_since(since) and instance.changed_at < since
-                if is_ready and order and instance.weights_name == order.version and _shares_state(world):
-                    world.report(f"held up: {instance.name} has {order.version}, but gets no requests")
+        since = {name: since.get(name, world.now()) for name in _list_held_up(world)}
+        for name, at in since.items():
+            if world.now() - at > _SETTLED_SECONDS:
+                world.report(f"held up: {name} has the wanted weights, but gets no requests")
         await asyncio.sleep(1)
 
 
@@ -113,6 +112,15 @@ def list_unconverged(world):
             record = router.cluster.registry.records.get(instance.url)
             if record is None or record.is_paused or not record.is_ready:
                 found.append(f"router {world.routers.index(router)} does not use {instance.name}")
+    return found
+
+
+def _list_held_up(world):
+    found = []
+    for router in world.routers if _shares_state(world) else ():
+        order = router.backend.weights.get("m")
+        outdated = [each for each in world.instances if each.url in router.cluster.registry.outdated]
+        found += [each.name for each in outdated if each.is_serving and order and each.weights_name == order.version]
     return found
 
 

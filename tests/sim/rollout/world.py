@@ -110,9 +110,11 @@ class World:
 
     async def wait_for_routers(self):
         """Return those that accept connections, once there are any."""
-        while not (running := [each for each in self.routers if not each.is_stopping]):  # noqa: ASYNC110
-            await asyncio.sleep(1)
-        return running
+        while True:
+            running = [each for each in self.routers if not (each.is_stopping or (self.trainer and each.is_starting))]
+            if running:
+                return running
+            await asyncio.sleep(0.5)
 
     async def stop_router(self, router, *, is_killed):
         self.log(f"router {self.routers.index(router)} {'is killed' if is_killed else 'stops'}")
