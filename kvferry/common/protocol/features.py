@@ -78,6 +78,8 @@ class OptionalFeature(StrEnum):
     ADAPTER_RECEIPTS = "adapter_receipts"
     WANTED_WEIGHTS = "wanted_weights"
     """The API server keeps a copy of the routers' wanted weights, and examines a checkpoint before an update."""
+    RESPONSE_WEIGHTS = "response_weights"
+    """vLLM names the weights behind a response that has no trail."""
     TOKEN_CHECK = "token_check"  # noqa: S105
     """SGLang's API server refuses token IDs outside the vocabulary."""
     FAST_DISCONNECTS = "fast_disconnects"

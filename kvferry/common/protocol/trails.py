@@ -48,7 +48,11 @@ ACTION_HEADER = "x-kvferry-trail"
 A request that resumes with an :class:`Offer` appends another space and the offer as JSON.
 """
 VERSIONS_HEADER = "x-kvferry-versions"
-"""Has a JSON list of all ``Computation.versions`` behind a recorded response that does not stream."""
+"""Has a JSON list of all ``Computation.versions`` behind a response that does not stream.
+
+In a request without a trail, it asks for that list. A stream then has it in ``VERSIONS_FIELD`` of each event that ends a sample.
+"""
+VERSIONS_FIELD = "kvferry_versions"
 UNKNOWN_VERSION = "unknown"
 FIELD = "kvferry_trail"
 """The field of a request that has the earlier records, as a string of JSON lines. It is also the last field of each event."""

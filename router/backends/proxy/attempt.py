@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 from kvferry.common import tracing
 from kvferry.common.protocol.hit_counts import HITS_HEADER
 from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
-from kvferry.common.protocol.trails import REFUSAL_STATUS, VERSIONS_HEADER, Action, Withheld
+from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, VERSIONS_HEADER, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
@@ -27,7 +27,7 @@ from kvferry.router.backends.proxy.http.session import is_unsent
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.openings import has_token
 from kvferry.router.backends.proxy.recording import Recorder
-from kvferry.router.backends.proxy.request import ProxyRequest
+from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.backends.proxy.resume.backlog import Backlog
 from kvferry.router.backends.proxy.resume.movable import Movable
 from kvferry.router.backends.proxy.resume.trail import parse_versions
@@ -407,6 +407,8 @@ class ProxyAttempt(ABC, Generic[M]):
         if name == self._decode or self._prefills_output:
             action = None if name == self._decode else Action.PREFILL
             headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.position.origin is not None)
+        if name == self._decode and self._call.path in COMPLETION_PATHS and ACTION_HEADER not in headers:
+            headers[VERSIONS_HEADER] = "1"
         misses = self._request.misses if name == self._prefill and not self._is_resumed else None
         if misses:
             headers[HITS_HEADER] = "1"

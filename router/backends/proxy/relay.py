@@ -13,6 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
+from kvferry.common.protocol.trails import VERSIONS_FIELD
 from kvferry.errors import InvalidRequestError, ProtocolError, Reason
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.failures import find_error_event
@@ -236,6 +237,7 @@ def _annotate(request: ProxyRequest[Any], body: dict[str, Any]) -> None:
     if request.call.path in COMPLETION_PATHS:
         if request.is_stream and (trail := request.recording.trail):
             request.run.stats.weights = trail.list_versions()
+        request.run.stats.weights = body.pop(VERSIONS_FIELD, request.run.stats.weights)
         body["kvferry"] = request.run.summarize()
 
 

@@ -13,6 +13,7 @@ from kvferry.workers.resume.asgi import App
 from kvferry.workers.vllm.compat.liveness import call_cores
 from kvferry.workers.vllm.compat.runtime import find_on_stack, require_on_stack
 from kvferry.workers.vllm.compat.types import Request
+from kvferry.workers.vllm.identity.response_names import NameCollector
 from kvferry.workers.vllm.identity.status import CoreStatus, RankStatus, WeightStatusMiddleware
 from kvferry.workers.vllm.identity.weights import EngineWeights, unknown
 
@@ -33,6 +34,11 @@ def serve_weight_status(weights: EngineWeights, *, accepts_any_version: bool) ->
     # A core without its own process has raised the update's error to the same program that sends its requests.
     if find_on_stack("EngineCoreProc") is not None:
         intercept(core, "add_request", partial(_admit_request, core, status))
+
+
+def collect_names(_: object) -> NameCollector:
+    """Start to collect each request's weights, from the status that :func:`serve_weight_status` has added to the engine core."""
+    return NameCollector(getattr(require_on_stack("EngineCore"), _METHOD))
 
 
 def _read_rank(worker: Any) -> RankStatus:

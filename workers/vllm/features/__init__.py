@@ -18,6 +18,7 @@ _FEATURES = (
     server.LIVENESS,
     weights.WEIGHT_UPDATES,
     weights.WEIGHT_STATUS,
+    server.RESPONSE_WEIGHTS,
     server.ADAPTER_RECEIPTS,
     server.WANTED_WEIGHTS,
     server.BATCH_SIZE,

@@ -9,9 +9,11 @@ from kvferry.workers.vllm.features import names
 from kvferry.workers.vllm.features.names import Place
 
 if TYPE_CHECKING:
+    from kvferry.workers.vllm.compat import weight_status
     from kvferry.workers.vllm.metrics import reporting
     from kvferry.workers.vllm.server import hooks as server_hooks
 else:
+    weight_status = LateModule("kvferry.workers.vllm.compat.weight_status")
     reporting = LateModule("kvferry.workers.vllm.metrics.reporting")
     server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
 
@@ -112,6 +114,24 @@ TOKENIZE_TIME = Feature(
             Place.API_SERVER,
             patches=(Patch(_GENERATE, "to time the tokenizer", _REQUEST_HOOK),),
             start=server_hooks.start_tokenize_time,
+        ),
+    ),
+)
+
+RESPONSE_WEIGHTS = Feature(
+    OptionalFeature.RESPONSE_WEIGHTS,
+    without="Only responses that can fail over name their weights.",
+    requires=(OptionalFeature.API_SERVER, OptionalFeature.WEIGHT_STATUS),
+    needs=declare_needs(
+        "to name the weights behind a response",
+        {names.SAMPLING: "extra_args", "vllm.outputs:RequestOutput.": "kv_transfer_params"},
+    ),
+    parts=(
+        Part(Place.SCHEDULER, start=weight_status.collect_names),
+        Part(
+            Place.API_SERVER,
+            patches=(Patch(_GENERATE, "to ask the scheduler for a request's weights", "a connector's fields in a response"),),
+            start=server_hooks.start_response_weights,
         ),
     ),
 )

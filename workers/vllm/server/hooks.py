@@ -6,6 +6,7 @@ import threading
 
 from kvferry.common.protocol.trails import Feature
 from kvferry.workers.adapter_receipts import ReceiptMiddleware
+from kvferry.workers.engine_check import intercept
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.resume.departure import Departure
 from kvferry.workers.resume.timing import TokenizeTimer
@@ -18,6 +19,7 @@ from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obst
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit
 from kvferry.workers.vllm.compat.weight_status import add_weight_status
 from kvferry.workers.vllm.features.hooks import ServerHooks
+from kvferry.workers.vllm.identity import response_names
 from kvferry.workers.vllm.server.middleware import ServerContext
 from kvferry.workers.vllm.server.rendering import add_rendering_routes
 from kvferry.workers.vllm.server.shutdown import delay_shutdown
@@ -38,6 +40,11 @@ def start_liveness(context: ServerContext) -> None:
 
 def start_weight_status(context: ServerContext) -> None:
     context.app = add_weight_status(context.app, context.engine_client)
+
+
+def start_response_weights(context: ServerContext) -> None:
+    intercept(context.engine_client, "generate", response_names.generate)
+    context.app = response_names.NameReporter(context.app)
 
 
 def start_adapter_receipts(context: ServerContext) -> None:
