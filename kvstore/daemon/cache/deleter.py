@@ -143,7 +143,7 @@ class Deleter:
         Such blocks are evicted, and the request is returned unchanged. If they are in use and cannot be evicted, return a copy of
         the request without block keys, which forces a cache miss. A request's keys also end before a block that is being deleted.
         """
-        if not self._deletions.is_empty:
+        if not self.deletions.is_empty:
             request = replace(request, keys=tuple(takewhile(lambda key: not self.is_being_deleted(key), request.keys)))
         is_clear = not self.gate.order.floors or self.gate.clear(request.keys, request.namespace)
         return request if is_clear else replace(request, keys=())
