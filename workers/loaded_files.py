@@ -1,4 +1,4 @@
-"""Finds and hashes the weight files that vLLM's and SGLang's loaders read in place of a Hugging Face safetensors checkpoint.
+"""Finds and hashes the weight files that vLLM's and SGLang's loaders read.
 
 The digests enter stored keys, so their derivation must not change.
 """
@@ -13,6 +13,7 @@ import xxhash
 
 from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
+from kvferry.workers.models import read_json
 
 RANK_PATTERN = "model-rank-{rank}-part-{part}.safetensors"
 """How both engines name the files of ``--load-format sharded_state`` by default."""
@@ -21,6 +22,29 @@ RANK_PATTERN = "model-rank-{rank}-part-{part}.safetensors"
 _PICKLE_SUFFIXES = {"auto": ("bin", "pt"), "hf": ("bin", "pt"), "pt": ("pt",)}
 _TRAINING_STATE = ("training_args.bin", "optimizer.bin", "optimizer.pt", "scheduler.pt", "scaler.pt")
 _CHUNK_BYTES = 1 << 22
+_INDEX = "model.safetensors.index.json"
+
+
+def find_safetensors(directory: Path) -> list[Path]:
+    """Return the files that the engines read in Hugging Face's format: those that the index names, or else all.
+
+    Unlike transformers, they do not prefer model.safetensors, which an earlier save may have left beside the shards.
+
+    Raises:
+        ModelFilesError: The index is unusable.
+    """
+    if not (directory / _INDEX).is_file():
+        return sorted(directory.glob("*.safetensors"))
+    index = read_json(directory, _INDEX).get("weight_map")
+    names = sorted({str(name) for name in index.values()}) if isinstance(index, dict) else []
+    if not names or any(Path(name).is_absolute() or ".." in Path(name).parts for name in names):
+        raise ModelFilesError(f"{_INDEX} names no shards in {directory}")
+    return [directory / name for name in names]
+
+
+def find_consolidated(directory: Path) -> list[Path]:
+    """Return the weight files in Mistral's format."""
+    return sorted(directory.glob("consolidated*.safetensors"))
 
 
 def find_rank_files(directory: Path, pattern: str, ranks: Iterable[Mapping[str, int]]) -> list[Path]:

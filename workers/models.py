@@ -102,11 +102,10 @@ def hash_checkpoint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[
     )
 
 
-def hash_weight_files(path: Path) -> str:
-    """Return a digest of samples of all safetensors files in a directory. Raises ModelFilesError if one is missing or cut off."""
-    has_index = (path / "model.safetensors.index.json").is_file()
+def hash_weight_files(shards: list[Path]) -> str:
+    """Return a digest of samples of safetensors files. Raises ModelFilesError if one is missing or cut off."""
     state = hashlib.blake2b(digest_size=16)
-    for shard in weight_files(path) if has_index else sorted(path.glob("*.safetensors")):
+    for shard in shards:
         _check_shard(shard)
         state.update(_hash_shard(shard))
     return state.hexdigest()

@@ -9,6 +9,7 @@ import msgspec
 
 from kvferry.common.protocol.wanted_weights import PATH, REVISION_HEADER, Copy, Query, Reply
 from kvferry.errors import ModelFilesError
+from kvferry.workers.loaded_files import find_consolidated, find_safetensors
 from kvferry.workers.models import hash_weight_files
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, read_body, respond
 from kvferry.workers.withdrawal.middleware import is_signed
@@ -54,10 +55,19 @@ def _examine(checkpoint: str) -> tuple[str, str]:
             is_local = checkpoint.startswith(("/", "."))
             return "", "it is not a directory" if is_local else ""
         if any(directory.glob("*.safetensors*")):
-            return hash_weight_files(directory), ""
+            return hash_weight_files(_list_candidates(directory)), ""
         has_other_format = any(each.suffix in (".bin", ".gguf", ".pt", ".pth", ".tensors") for each in directory.iterdir())
         return "", "" if has_other_format else "it has no weight files"
     except ModelFilesError as error:
         return "", error.why or error.what
     except (OSError, ValueError) as error:
         return "", getattr(error, "strerror", None) or "it is not a valid path"
+
+
+def _list_candidates(directory: Path) -> list[Path]:
+    """Return the safetensors files that an engine may load, which depend on its ``--load-format``."""
+    shards = find_safetensors(directory)
+    consolidated = find_consolidated(directory)
+    if consolidated:  # A download in Mistral's format can include the index of the other format without its shards.
+        shards = [each for each in shards if each.is_file()]
+    return sorted({*shards, *consolidated})

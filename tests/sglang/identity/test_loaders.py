@@ -1,5 +1,6 @@
-"""SGLang identifies weights from other files than a Hugging Face safetensors checkpoint."""
+"""SGLang identifies weights from other files than a directory's model.safetensors."""
 
+import json
 import shutil
 
 import pytest
@@ -19,8 +20,16 @@ def save_for_one_rank(checkpoint, directory):
     save_rank_files(checkpoint, directory, has_scales=False)
 
 
+def save_with_index(checkpoint, directory):
+    shard = shutil.copy(checkpoint / "model.safetensors", directory / "model-00001-of-00001.safetensors")
+    index = {"weight_map": dict.fromkeys(load_file(shard), shard.name)}
+    (directory / "model.safetensors.index.json").write_text(json.dumps(index))
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize(("load_format", "save"), [("sharded_state", save_for_one_rank), ("pt", save_pickle)])
+@pytest.mark.parametrize(
+    ("load_format", "save"), [("sharded_state", save_for_one_rank), ("pt", save_pickle), ("auto", save_with_index)]
+)
 def test_instances_hand_off_only_if_the_files_that_they_load_are_equal(servers, model, tmp_path, load_format, save):
     other = shutil.copytree(model, tmp_path / "other")
     same = shutil.copytree(model, tmp_path / "same")

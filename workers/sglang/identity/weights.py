@@ -19,7 +19,14 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
 from kvferry.workers import hub
-from kvferry.workers.loaded_files import RANK_PATTERN, find_pickles, find_rank_files, hash_pickles
+from kvferry.workers.loaded_files import (
+    RANK_PATTERN,
+    find_consolidated,
+    find_pickles,
+    find_rank_files,
+    find_safetensors,
+    hash_pickles,
+)
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime
 from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
@@ -60,7 +67,7 @@ class Identity:
         self._stale_version: str | None = _DEFAULT_VERSION
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
-                base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))
+                base = hash_checkpoint(settings, dtype, _find_shards(self.model_dir))
                 self._stale_version = None
         # Weights from other files keep the config's fingerprint if the operator has named them, so that they match all others
         # of that name.
@@ -160,6 +167,14 @@ def _find_directory(path: str, revision: str | None) -> Path:
     return Path(path) if Path(path).is_dir() else hub.cached(path, revision, ("config.json",)) or Path(path)
 
 
+def _find_shards(directory: Path) -> list[Path]:
+    """Return the files that SGLang reads from a Hugging Face checkpoint. Raises ModelFilesError if ``directory`` is none."""
+    standard = weight_files(directory)
+    shards = find_safetensors(directory)
+    skips_consolidated = [each.name for each in shards] == ["consolidated.safetensors", "model.safetensors"]
+    return standard if skips_consolidated else shards
+
+
 def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> Fingerprint:
     """Return the fingerprint of a checkpoint that has other files, or another loader, than ``_FILE_FORMATS`` cover.
 
@@ -178,12 +193,11 @@ def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> 
         ranks = [{"rank": rank} for rank in range(get_parallel().pp_size * get_parallel().tp_size)]
         shards = find_rank_files(directory, options.get("pattern", RANK_PATTERN), ranks)
     elif load_format == "mistral":
-        shards = sorted(directory.glob("consolidated*.safetensors"))
+        shards = find_consolidated(directory)
     elif pickles := find_pickles(directory, load_format):
         return replace(config, revision=hash_pickles(config.revision, pickles))
     elif load_format in (*_FILE_FORMATS, "instanttensor", "layered"):
-        has_index = (directory / "model.safetensors.index.json").is_file()
-        shards = weight_files(directory) if has_index else sorted(directory.glob("*.safetensors"))
+        shards = find_safetensors(directory)
     if not shards:
         raise ModelFilesError(f"--load-format {load_format} loads no checkpoint files from {directory}")
     return hash_checkpoint(settings, dtype, shards)
@@ -194,7 +208,7 @@ def _hash_draft(path: str, revision: str | None) -> str:
     directory = _find_directory(path, revision)
     state = hashlib.sha256()
     with suppress(ModelFilesError):
-        return hash_checkpoint(read_json(directory, "config.json"), runtime.read_model_dtype(), weight_files(directory)).revision
+        return hash_checkpoint(read_json(directory, "config.json"), runtime.read_model_dtype(), _find_shards(directory)).revision
     if not (files := sorted(each for each in directory.glob("*") if each.suffix in _WEIGHT_SUFFIXES)):
         return f"{path}@{revision}"
     for each in (*directory.glob("config.json"), *files):

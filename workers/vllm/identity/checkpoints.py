@@ -16,8 +16,15 @@ from kvferry.common.redact import redact
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
 from kvferry.workers import hub
-from kvferry.workers.loaded_files import RANK_PATTERN, find_pickles, find_rank_files, hash_pickles
-from kvferry.workers.models import hash_checkpoint, read_json, weight_files
+from kvferry.workers.loaded_files import (
+    RANK_PATTERN,
+    find_consolidated,
+    find_pickles,
+    find_rank_files,
+    find_safetensors,
+    hash_pickles,
+)
+from kvferry.workers.models import hash_checkpoint, read_json
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown
 
 __all__ = ["Checkpoints", "model_directory"]
@@ -27,6 +34,8 @@ _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mi
 # Also treat --load-format model_share as reading safetensors files, which it does if there is no running peer to copy the weights
 # from. ``copies.py`` identifies weights that do come from a peer.
 _FILE_FORMATS |= {"model_share"}
+# These formats read the files in Mistral's format if there are any, whatever else the directory holds.
+_CONSOLIDATED_FORMATS = frozenset({"auto", "mistral", "model_share"})
 # These formats read each rank's own files, which hold its parameters as vLLM has fused and divided them.
 _RANK_FORMATS = frozenset({"runai_streamer_sharded", "sharded_state"})
 _STAGE_PATTERN = "model-pp-{pp_rank}-tp-{tp_rank}-part-{part}.safetensors"
@@ -59,23 +68,38 @@ def _list_places(directory: Path, download_dir: str | None) -> list[Path]:
     return places
 
 
-def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
-    """Return the weight files of the model whose configuration is in ``directory``. Raises ModelFilesError if there are none."""
-    for place in _list_places(directory, download_dir):
-        with suppress(ModelFilesError):
-            if all(shard.is_file() for shard in weight_files(place)):
-                return weight_files(place)
-        # Without an index of the weight files, choose as vLLM does: Mistral's consolidated files, or else all safetensors files.
-        if shards := sorted(place.glob("consolidated*.safetensors")) or sorted(place.glob("*.safetensors")):
+def _find_shards(directory: Path, load: Any) -> list[Path]:
+    """Return the weight files of the model whose configuration is in ``directory``. ``load`` is vLLM's ``LoadConfig``.
+
+    Raises:
+        ModelFilesError: There are none.
+    """
+    for place in _list_places(directory, load.download_dir):
+        if shards := _choose_shards(place, load.load_format):
             return shards
     raise ModelFilesError(f"{directory} has no safetensors files")
 
 
-def _read_config(directory: Path, download_dir: str | None) -> dict[str, Any]:
+def _choose_shards(place: Path, load_format: str) -> list[Path]:
+    """Return the safetensors files that vLLM's loader chooses among those in ``place``."""
+    consolidated = find_consolidated(place)
+    everything = sorted(place.glob("*.safetensors"))
+    if consolidated and load_format in _CONSOLIDATED_FORMATS:
+        return consolidated
+    if everything and load_format == "runai_streamer":  # It ignores the index.
+        return everything
+    with suppress(ModelFilesError):
+        shards = find_safetensors(place)
+        if all(shard.is_file() for shard in shards):
+            return shards
+    return consolidated or everything
+
+
+def _read_config(directory: Path, load: Any) -> dict[str, Any]:
     """Return the model's config.json, or params.json for Mistral's format, where vLLM may not download config.json."""
     is_mistral = not (directory / "config.json").is_file()
     with suppress(ModelFilesError):
-        is_mistral = is_mistral or _find_shards(directory, download_dir)[0].name.startswith("consolidated")
+        is_mistral = is_mistral or _find_shards(directory, load)[0].name.startswith("consolidated")
     return read_json(directory, _MISTRAL_CONFIG if is_mistral and (directory / _MISTRAL_CONFIG).is_file() else "config.json")
 
 
@@ -136,7 +160,7 @@ class Checkpoints:
         self._loaded: dict[str, _Checkpoint] = {}
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)
-        self.config = hash_checkpoint(_read_config(self.directory, engine.load_config.download_dir), model.dtype, [])
+        self.config = hash_checkpoint(_read_config(self.directory, engine.load_config), model.dtype, [])
         self.initial_revision = self.config.revision
         self.tensor_names: frozenset[str] = frozenset()
         try:
@@ -203,7 +227,7 @@ class Checkpoints:
         place = next((each for each in _list_places(directory, load.download_dir) if each.is_dir()), directory)
         ranks = [{"pp_rank": stage, "tp_rank": rank, "rank": rank} for stage, rank in product(range(num_stages), range(tp_size))]
         files = find_rank_files(place, pattern, ranks)
-        return hash_checkpoint(_read_config(self.directory, load.download_dir), model.dtype, files).revision
+        return hash_checkpoint(_read_config(self.directory, load), model.dtype, files).revision
 
     def _check_loader(self) -> WeightIdentity | None:
         """Return an unknown identity if vLLM takes its weights from somewhere other than the model directory."""
@@ -219,13 +243,13 @@ class Checkpoints:
 
     def _read(self) -> _Checkpoint:
         model = self._engine.model_config
-        download_dir = self._engine.load_config.download_dir
+        load = self._engine.load_config
         if self._is_streamed():
             revision = hash_values(self.config.revision, hash_object_listing(model.model_weights))
             return _Checkpoint(self.config, revision, frozenset(), ())
         path = model_directory(model.model, model.revision)
-        config = _read_config(path, download_dir)
-        shards = _find_shards(path, download_dir)
+        config = _read_config(path, load)
+        shards = _find_shards(path, load)
         revision = hash_checkpoint(config, model.dtype, shards).revision
         names: set[str] = set()
         files = []

@@ -1,5 +1,6 @@
 """The weight identity for each place from which vLLM loads a model, and the version check."""
 
+import json
 import shutil
 import urllib.request
 
@@ -50,8 +51,6 @@ def test_mistral_format_checkpoint_is_identified_by_content(tmp_path):
     index = b'{"weight_map": {"w": "never-downloaded.safetensors"}}'
     assert identify(write(tmp_path, {"config.json": b"{}", "model.safetensors.index.json": index})) == alone
     assert identify(write(tmp_path, {"consolidated.safetensors": weights(2)})) != alone
-    # With both formats, the revision stays the one under which version 0.1 stored blocks.
-    assert identify(write(tmp_path, {"model.safetensors": weights(2)})) == fingerprint(tmp_path, "float16").revision
 
 
 def identify_with(directory, load_format, *, tp_size=1, pp_size=1, **options):
@@ -59,6 +58,38 @@ def identify_with(directory, load_format, *, tp_size=1, pp_size=1, **options):
     vars(engine.load_config).update(load_format=load_format, model_loader_extra_config=options)
     vars(engine.parallel_config).update(tensor_parallel_size=tp_size, pipeline_parallel_size=pp_size)
     return Checkpoints(engine).initial
+
+
+@pytest.mark.parametrize(
+    ("load_format", "indexed", "loaded", "ignored"),
+    [
+        ("auto", "shard", ["shard"], ["model"]),
+        ("auto", "tensors/shard", ["tensors/shard"], ["model"]),
+        ("auto", "", ["model", "extra"], []),
+        ("auto", "", ["consolidated"], ["model"]),
+        ("auto", "shard", ["consolidated"], ["model", "shard"]),
+        ("mistral", "", ["consolidated"], ["model"]),
+        ("safetensors", "shard", ["shard"], ["model", "consolidated"]),
+        ("runai_streamer", "shard", ["model", "shard"], []),
+    ],
+)
+def test_identity_follows_the_files_that_the_loader_chooses(tmp_path, load_format, indexed, loaded, ignored):
+    (tmp_path / "tensors").mkdir()
+    write(tmp_path, {"config.json": b"{}"} | {f"{name}.safetensors": weights(1) for name in loaded + ignored})
+    if indexed:
+        write(tmp_path, {"model.safetensors.index.json": json.dumps({"weight_map": {"w": f"{indexed}.safetensors"}}).encode()})
+    for name in loaded + ignored:
+        before = identify_with(tmp_path, load_format)
+        write(tmp_path, {f"{name}.safetensors": weights(2)})
+        assert (identify_with(tmp_path, load_format) != before) == (name in loaded), name
+
+
+def test_revision_stays_that_of_released_versions_if_only_model_safetensors_is_loaded(tmp_path):
+    released = fingerprint(write(tmp_path, {"config.json": b"{}", "model.safetensors": weights(1)}), "float16").revision
+    assert identify(tmp_path) == released
+    index = b'{"weight_map": {"w": "model.safetensors"}}'
+    assert identify(write(tmp_path, {"model.safetensors.index.json": index, "extra.safetensors": weights(2)})) == released
+    assert identify_with(write(tmp_path, {"consolidated.safetensors": weights(3)}), "hf").value == released
 
 
 @pytest.mark.parametrize(
