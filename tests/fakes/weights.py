@@ -50,6 +50,7 @@ class UpdatableEngine:
         self.content = 0
         self.version = ""
         self.is_paused = False
+        self.is_asleep = False
         self._middleware = WantedWeightsMiddleware(_respond_empty)
 
     async def handle(self, request):
@@ -81,7 +82,9 @@ class UpdatableEngine:
     async def _control(self, request):
         match request.path:
             case "/is_sleeping":
-                return web.json_response({"is_sleeping": False})
+                return web.json_response({"is_sleeping": self.is_paused})
+            case "/metrics" if self.is_asleep:
+                return web.Response(text='vllm:engine_sleep_state{engine="0",model_name="m",sleep_state="awake"} 0.0\n')
             case "/pause" | "/pause_generation":
                 self.calls.append(f"pause {request.query.get('mode') or (await request.json())['mode']}")
                 self.is_paused = True

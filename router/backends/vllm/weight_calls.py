@@ -12,6 +12,7 @@ from kvferry.router.backends.proxy.weights.calls import post
 from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
 
 _IS_SLEEPING = re.compile(rb'"is_sleeping": ?true')
+_IS_NOT_AWAKE = re.compile(rb'^vllm:engine_sleep_state\{[^}]*sleep_state="awake"[^}]*\} 0(\.0)?$', re.MULTILINE)
 
 
 class _FetchResult(msgspec.Struct):
@@ -27,7 +28,11 @@ class VllmWeightCalls:
         status, body = await client.fetch("/is_sleeping")
         if status != 200:
             raise _refuse(client, f"/is_sleeping returned HTTP {status}", "Start it with VLLM_SERVER_DEV_MODE=1.")
-        if _IS_SLEEPING.search(body):
+        if not _IS_SLEEPING.search(body):
+            return
+        # /is_sleeping is also true during a pause. Only the metric says whether the engine has released its memory.
+        _, metrics = await client.fetch("/metrics")
+        if _IS_NOT_AWAKE.search(metrics):
             raise _refuse(client, "it is asleep", "Call its /wake_up.")
 
     async def pause(self, client: Client, in_flight: InFlight) -> None:

@@ -134,6 +134,20 @@ async def test_update_pauses_all_instances_holds_requests_and_reaches_a_restarte
     await fleet.wait_for(1)
 
 
+@only_vllm
+async def test_paused_instance_is_updated_and_sleeping_one_is_left_alone(fleet):
+    await fleet.start()
+    paused = fleet.servers["d"]
+    paused.is_paused = True
+    asleep = fleet.servers["p"]
+    asleep.is_paused = True
+    asleep.is_asleep = True
+    response = await fleet.update(1)
+    assert "it is asleep" in response.json()["message"]
+    assert (paused.content, paused.is_paused) == (1, False)
+    assert not asleep.calls
+
+
 async def test_rolling_update_keeps_serving_and_stops_at_a_failure(fleet):
     await fleet.start()
     broken = fleet.servers["p"]
