@@ -143,6 +143,8 @@ def test_model_info_explains_when_kvferry_cannot_tell_which_weights_are_loaded(f
         for instance in (fleet.prefill, fleet.decode):
             instance.post("/update_weight_version", new_version="named").raise_for_status()
     assert explain() is None
+    fleet.prefill.post("/update_weights_from_disk", model_path=str(model), weight_version="named").raise_for_status()
+    assert explain() is None  # That has only repeated an update.
     wait_until(lambda: fleet.router.generate(PROMPTS[1]).is_success, "the pair serves again")
 
 

@@ -39,6 +39,11 @@ _IDENTITY_PATCHES = (
         replacement="a notification of weight updates",
     ),
     *declare_patches(
+        "to keep the weights identified after an update that has failed or was repeated",
+        {needs.WEIGHT_MANAGER: needs.UPDATE_CALLS},
+        replacement="a notification of weight updates",
+    ),
+    *declare_patches(
         "to key KV by the content of its LoRA adapter",
         {SCHEDULER: "_add_request_to_queue"},
         replacement="cache keys that identify an adapter across servers",

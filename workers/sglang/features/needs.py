@@ -44,6 +44,11 @@ TOKENIZER = "managers.tokenizer_manager:TokenizerManager."
 PREFILL_QUEUE = "disaggregation.prefill:PrefillBootstrapQueue."
 DECODE_QUEUE = "disaggregation.decode:DecodePreallocQueue."
 RADIX_CACHE = "mem_cache.unified_radix_cache:UnifiedRadixCache."
+WEIGHT_MANAGER = "managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager."
+UPDATE_CALLS = (
+    "begin_weight_update end_weight_update plugin_weight_update record_weight_version_after_update update_weights_from_disk "
+    "update_weights_from_distributed update_weights_from_ipc update_weights_from_tensor"
+)
 _TOKENIZER_MODULE = "managers.tokenizer_manager:"
 _OPTIONS = "server_args:ServerArgs."
 _PARALLEL = "arg_groups.fields.parallel:Parallel."
@@ -130,7 +135,11 @@ RUNTIME = (
         "to notice weight updates",
         {
             "model_executor.model_runner_components.weight_updater:WeightUpdater.": "update_weights_from_disk "
-            "update_weights_from_ipc begin_weight_update end_weight_update"
+            "update_weights_from_ipc begin_weight_update end_weight_update",
+            WEIGHT_MANAGER: f"{UPDATE_CALLS} _session offload_tags tp_worker",
+            "managers.io_struct:UpdateWeightFromDiskReqOutput.": "success",
+            "constants:": "GPU_MEMORY_TYPE_WEIGHTS",
+            "distributed.communication_op:": "control_request_all_gather_object",
         },
     ),
     *list_names(
@@ -273,6 +282,38 @@ TOKEN_CHECK = list_names(
 )
 
 WEIGHT_STATUS = list_names("to report unidentified weights", {"runtime_context:": "get_serving"})
+
+RESPONSE_VERSIONS = list_names("to name the weights behind a response", {_INPUT: "stream"})
+
+PAUSE_REPORTS = list_names(
+    "to notice a weight update without a pause",
+    {TOKENIZER: "model_update_lock", "utils.aio_rwlock:RWLock.": "_waiting_writers _writer_active"},
+)
+
+PAUSES = list_names(
+    "to end hand-offs during a pause",
+    {
+        SCHEDULER: "_process_input_request(recv_req) abort_request chunked_req disagg_prefill_transfer_queue "
+        "enable_hierarchical_cache pause_state process_disagg_prefill_transfer_queue process_pending_chunked_abort "
+        "request_retirer tree_cache waiting_queue weight_updater",
+        "managers.scheduler_components.pause_state:PauseState.": "paused",
+        "managers.io_struct:": "AbortReq.abort_all AbortReq.abort_message AbortReq.finished_reason AbortReq.matches "
+        "FlushCacheReqInput PluginWeightUpdateReqInput ReleaseMemoryOccupationReqInput ResumeMemoryOccupationReqInput "
+        "UpdateWeightFromDiskReqInput UpdateWeightsFromDistributedReqInput UpdateWeightsFromIPCReqInput "
+        "UpdateWeightsFromTensorReqInput",
+        "managers.req_types:": "FINISH_ABORT.to_json",
+        "mem_cache.common:": "discard_kv_cache_backup",
+        REQUEST: "bootstrap_room disagg_kv_sender kv resumable_by_rebootstrap rid",
+        RETIRER: "retract(req,evict_for_req_count,offload_kv)",
+        RADIX_CACHE: "check_hicache_events transfers_in_flight",
+        PREFILL_QUEUE: "move_bootstrapped queue",
+        DECODE_QUEUE: "hold_rebootstrap move_preallocated queue retracted_queue transfer_queue",
+        "disaggregation.decode:DecodeRequest.": "is_rebootstrap kv_receiver metadata_buffer_index req",
+        "disaggregation.decode:DecodeTransferQueue.": "metadata_buffers move_transferred_with_outcomes(dst,rids_to_check) "
+        "num_pending_deferred_releases queue req_to_metadata_buffer_idx_allocator resolve_deferred_releases",
+        "disaggregation.utils:": "MetadataBuffers.clear_slot ReqToMetadataIdxAllocator.free",
+    },
+)
 
 FIRST_TOKEN = list_names(
     "to stream the first token without waiting for the second",

@@ -1,7 +1,8 @@
 """Identifies the model and the current weights of an SGLang scheduler process.
 
 The fingerprint covers the checkpoint that the server started from. Later weights are known only by SGLang's ``weight_version``,
-so an update that leaves it unchanged makes them *unidentified*, and their KV is then not shared.
+so an update that leaves it unchanged makes them *unidentified*, and their KV is then not shared. ``repeats`` has the
+exceptions.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +30,9 @@ from kvferry.workers.loaded_files import (
     hash_pickles,
 )
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
-from kvferry.workers.sglang.compat import runtime
+from kvferry.workers.sglang.compat import runtime, weight_updates
 from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
+from kvferry.workers.sglang.identity.repeats import NamedWeights, Outcome, Update
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
 
@@ -48,7 +51,7 @@ class Identity:
     Attributes:
         fingerprint: Identifies the checkpoint, dtypes and quantization. It is the same on every rank, and independent of the page
             size.
-        num_updates: Number of weight updates that have started.
+        num_updates: Changes when a weight update starts, and changes back if that has left the weights untouched.
         withdrawal_salt: See :mod:`kvferry.common.protocol.withdrawals`. It is None without that feature.
 
     Raises:
@@ -85,10 +88,14 @@ class Identity:
         self.num_updates = 0
         self.withdrawal_salt: str | None = None
         self._in_session = False
+        self._update_numbers = count(1)
+        self._update: Update | None = None
+        self._named = NamedWeights()
         self._observer: Callable[[], None] | None = None
         self._status = WeightStatus(get_serving().host, get_serving().port)
         self._publish()
         runtime.observe_weight_updates(self._begin_update, self._end_session)
+        weight_updates.observe_update_calls(self)
         runtime.observe_requests(lambda request, adapters: label_request(request, adapters, self.withdrawal_salt))
 
     @property
@@ -115,6 +122,43 @@ class Identity:
         self.withdrawal_salt = salt
         self._notify()
 
+    def note_call(self, read_checksum: weight_updates.ReadChecksum) -> None:
+        if self._update is not None:
+            return
+        self._update = Update(str(get_serving().weight_version), self._stale_version, self.num_updates)
+        version = self.weight_version
+        if version is not None and version != self._named.version:
+            self._named.record(version, read_checksum())
+
+    def note_load(self, version: str | None) -> None:
+        if self._update is not None:
+            self._update.has_loaded = True
+            self._update.is_named |= version is not None
+            self._update.has_failed = False
+
+    def note_failure(self) -> None:
+        if self._update is not None:
+            self._update.has_failed = True
+
+    def note_end(self, read_checksum: weight_updates.ReadChecksum) -> None:
+        update = self._update
+        self._update = None
+        if update is None or update.num_updates == self.num_updates:  # SGLang has refused it before it began.
+            return
+        version = str(get_serving().weight_version)
+        checksum = read_checksum()
+        all_match = weight_updates.is_true_on_all_ranks(self._named.matches(version, checksum))
+        outcome = self._named.judge(update, version, checksum, all_match=all_match)
+        if outcome is Outcome.UNIDENTIFIED:
+            self._stale_version = version
+        elif version == update.version:
+            # After a refused flush, the HTTP process still has the version from before, which must stay stale.
+            was_identified = update.stale_version != version
+            self._stale_version = update.stale_version if was_identified else None
+            if was_identified and not update.has_loaded:
+                self.num_updates = update.num_updates
+        self._publish()
+
     def _notify(self) -> None:
         if self._observer:
             self._observer()
@@ -122,7 +166,7 @@ class Identity:
     def _begin_update(self, *, opens_session: bool) -> None:
         self._stale_version = str(get_serving().weight_version)
         self._in_session = opens_session
-        self.num_updates += 1
+        self.num_updates = next(self._update_numbers)
         self._publish()
 
     def _end_session(self) -> None:
