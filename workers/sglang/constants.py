@@ -16,3 +16,7 @@ MOVE = "kvferry_move"
 The scheduler may refuse such a request for lack of room, because it is still running on the other instance.
 """
 NAME_THE_WEIGHTS = "Pass the same new weight_version with each weight update, and --weight-version without checkpoint files."
+REQUESTED_ABORT = "Aborted by AbortReq"
+"""During a hand-off, SGLang reports ``/abort_request`` with this in its message, and with status 500."""
+MEMORY_RELEASED = "released"
+"""The ``ServerFlag`` that is set from ``/release_memory_occupation`` until all memory is back."""

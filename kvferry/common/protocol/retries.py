@@ -6,6 +6,9 @@ RETRY_HEADER = "x-kvferry-retry"
 An engine with ``Feature.PROOF`` then accepts a request ID that is in use, and an abort by that ID ends both attempts.
 """
 
+PAUSED = "Generation is paused, and the hand-off gave way to a flush, a release of memory or a weight update"
+"""Why kvferry's plug-in ends a request on a paused SGLang instance. Routers run it again, and count no failure."""
+
 RUNNING_TIMEOUT = "Request running timeout reached."
 """SGLang's message for SGLANG_REQ_RUNNING_TIMEOUT. Its status is 503, but another attempt would restart the clock."""
 

@@ -20,6 +20,7 @@ _IDENTITY = ("id", "object", "created", "model")
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 _CLOSING = re.compile(rb'^data: \[DONE\]|"choices":\[\],"usage":\{')  # The events that follow all output of a stream.
 _ABORTED = re.compile(rb'"finish_reason": ?(?:"abort"|\{"type": ?"abort")')
+_HAS_TOKENS = re.compile(rb'"completion_tokens": ?[1-9]|"(?:text|content)": ?"[^"]')
 
 
 def is_needed(body: Mapping[str, Any]) -> bool:
@@ -141,6 +142,11 @@ def is_aborted(path: str, response: bytes) -> bool:
         if path == "/v1/messages":  # It reports an abort as the end of a turn.
             return bool(parse(response)["usage"]["output_tokens"] == 0)
     return _ABORTED.search(response) is not None
+
+
+def is_aborted_early(output: bytes) -> bool:
+    """Return whether the decode instance's first output ends a request that was aborted before it had a token."""
+    return _ABORTED.search(output) is not None and _HAS_TOKENS.search(output) is None
 
 
 def build_aborted(path: str, request: Mapping[str, Any], response: bytes) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from kvferry.common.protocol.retries import RETRY_HEADER
+from kvferry.common.protocol.retries import PAUSED, RETRY_HEADER
 from kvferry.common.protocol.trails import Feature, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.router.api.bulk import Outgoing
@@ -22,8 +22,8 @@ from kvferry.router.backends.sglang import bodies, errors, named_ranks, prefixes
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
 from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
-from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
-from kvferry.router.fleet.blame import EngineTimeoutError
+from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_aborted_early, is_needed
+from kvferry.router.fleet.blame import EngineTimeoutError, PausedError
 from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
 from kvferry.router.payloads.bodies import find_message, is_set, splice
 from kvferry.router.request import steps
@@ -327,7 +327,9 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and (self._prefilled is not None or self._offer):
-            if self._prefilled and self._sglang_request.needs_prefill_output and not self._is_resumed:
+            needs_details = self._sglang_request.needs_prefill_output and not self._is_resumed
+            # After an abort during the hand-off, the prefill instance has no details to add.
+            if self._prefilled and needs_details and not is_aborted_early(output):
                 await self._keep_prefill_output(self._prefilled)
             self._is_answered = True
             name = self._offer.name if self._offer else str(self._room)
@@ -349,10 +351,12 @@ class _Attempt(ProxyAttempt[Monitor]):
 
 @contextlib.contextmanager
 def _attribute_to_pair() -> Iterator[None]:
-    """Blame a failed transfer on the pair, because the instance that reports it may be the healthy one."""
+    """Blame a failed transfer on the pair, because the instance that reports it may be the healthy one. A pause is no failure."""
     try:
         yield
     except PeerUnavailableError as error:
+        if PAUSED in error.why:
+            raise PausedError("the engine is paused", where=error.where) from None
         if not (found := errors.TRANSFER_ERROR.search(error.why)):
             raise
         raise PeerUnavailableError("the KV transfer failed", where=Where(stage=Stage.HANDOFF), why=found[0]) from None

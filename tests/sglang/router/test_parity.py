@@ -52,7 +52,9 @@ def abort_during_handoff(fleet, side, path, stream):
 @pytest.mark.parametrize("path", PATHS)
 def test_abort_on_the_decode_instance_is_not_retried(fleet, path, stream):
     response = abort_during_handoff(fleet, "decode", path, stream)
-    assert "abort" in response.text.lower()
+    assert response.status_code == 200
+    # As on a single server, the Messages API shows an abort only as a turn without output.
+    assert ('"output_tokens":0' if path == "/v1/messages" else "abort") in response.text.lower()
     assert_idle(fleet.prefill, fleet.decode)
 
 

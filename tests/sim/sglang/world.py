@@ -123,6 +123,11 @@ class Flight:
         )
 
 
+def _is_paused(plan, side, tick):
+    ticks = [each[0] for each in plan.events if each[1:] in (("pause", side), ("continue", side))]
+    return bool(ticks) and min(ticks) <= tick <= max(ticks)
+
+
 def _build_computation(report, obstacle):
     return Computation(
         weights="other weights" if obstacle == "weights" else report.weights,
@@ -324,6 +329,10 @@ class World(ExitStack):
             elif operation == "continue":
                 yield io.ContinueGenerationReqInput()
             elif side != self._unflushed:
+                if _is_paused(plan, side, tick):  # Hand-offs give way, and no router or prefill server repeats them here.
+                    self.counts["flush during a pause"] += 1
+                    for flight in flights:
+                        flight.may_fail |= flight.request.arrivals.get(side, tick + 1) <= tick
                 yield io.FlushCacheReqInput()
 
     def _move(self, flights, text, tick):

@@ -23,6 +23,7 @@ class Subscriber(Enum):
     MOVES = auto()
     SUSPENSIONS = auto()
     RENDERING = auto()
+    VERSIONS = auto()
     TIMING = auto()
     WITHDRAWAL = auto()
     HIT_COUNTS = auto()
@@ -50,7 +51,7 @@ ORDER = {
     # An audit must not see an insertion into the radix cache that is put off for the sake of routed experts.
     "checkpoint": (Subscriber.ROUTED_EXPERTS, Subscriber.AUDITS),
     # A request that is only rendered must not be recorded.
-    "generate_request": (Subscriber.RENDERING, Subscriber.FAILOVER, Subscriber.HIT_COUNTS),
+    "generate_request": (Subscriber.RENDERING, Subscriber.FAILOVER, Subscriber.HIT_COUNTS, Subscriber.VERSIONS),
     # Recording a request is not part of its tokenization time.
     "_send_one_request": (Subscriber.TIMING, Subscriber.FAILOVER),
     "_result_dispatcher": (Subscriber.WITHDRAWAL, Subscriber.CACHE_FEED, Subscriber.MOVES),

@@ -7,7 +7,7 @@ from functools import cache
 
 from sglang.srt.entrypoints.anthropic import serving
 
-from kvferry.common.protocol.retries import RUNNING_TIMEOUT, WAITING_TIMEOUT
+from kvferry.common.protocol.retries import PAUSED, RUNNING_TIMEOUT, WAITING_TIMEOUT
 from kvferry.workers.engine_check import intercept
 
 
@@ -21,7 +21,7 @@ def report_transfer_errors() -> None:
 
 
 def _keep_transfer_error(scrub: Callable[[str, int], str], message: str, status_code: int) -> str:
-    if message in (RUNNING_TIMEOUT, WAITING_TIMEOUT):
+    if message in (PAUSED, RUNNING_TIMEOUT, WAITING_TIMEOUT):
         return message
     start = message.find("KVTransferError")
     return message[start:] if start >= 0 and status_code == 500 else scrub(message, status_code)

@@ -299,7 +299,8 @@ _FAST_DISCONNECTS = Feature(
 
 _WEIGHT_STATUS = Feature(
     OptionalFeature.WEIGHT_STATUS,
-    without="Routers keep choosing an instance whose weights are unidentified, although its hand-offs are refused.",
+    without="Routers keep choosing an instance whose weights are unidentified, although its hand-offs are refused. "
+    "Only responses that can fail over name their weights.",
     parts=(
         Part(
             Place.BACKEND,
@@ -310,6 +311,51 @@ _WEIGHT_STATUS = Feature(
                 replacement="a weight version that changes with every update",
             ),
             start=process.start_weight_status,
+        ),
+        Part(
+            Place.HTTP_SERVER,
+            needs.RESPONSE_VERSIONS,
+            declare_patches(
+                "to read the weight versions behind a response",
+                {TOKENIZER: "generate_request"},
+                replacement="a response header with those versions",
+            ),
+            start=server.start_weight_status,
+        ),
+    ),
+)
+
+_PAUSES = Feature(
+    OptionalFeature.PAUSES,
+    without="A paused instance with a request in a hand-off refuses flushes, releases of memory and weight updates. An abort "
+    "during a hand-off gets HTTP 500, and routers keep choosing an instance that has released its memory.",
+    parts=(
+        Part(
+            Place.HTTP_SERVER,
+            needs.PAUSE_REPORTS,
+            (
+                *declare_patches(
+                    "to report released memory and a waiting update as a pause",
+                    {TOKENIZER: "is_ready"},
+                    replacement="a readiness check that covers both",
+                ),
+                *declare_patches(
+                    "to report an abort during a hand-off as an abort",
+                    {TOKENIZER: "_handle_abort_finish_reason"},
+                    replacement="the finish reason `abort` in the hand-off queues",
+                ),
+            ),
+            start=server.start_pauses,
+        ),
+        Part(
+            Place.SCHEDULER,
+            needs.PAUSES,
+            declare_patches(
+                "to end the hand-offs that are in the way of a call during a pause",
+                {SCHEDULER: "_process_input_request"},
+                replacement="a pause that retracts the requests in hand-offs",
+            ),
+            start=scheduler.start_pauses,
         ),
     ),
 )
@@ -429,6 +475,7 @@ FEATURES = (
     _TOKEN_CHECK,
     _FAST_DISCONNECTS,
     _WEIGHT_STATUS,
+    _PAUSES,
     _TEXT_FAILOVER,
     _HANDOFF_ERRORS,
     _RENDERING,

@@ -58,6 +58,17 @@ def call(
         raise PeerUnavailableError(what, why=str(error)) from None
 
 
+def is_behind(address: str, weight_version: str, key: str | None) -> bool:
+    """Return whether the HTTP server at ``address`` is paused or has other weights. One that does not respond is neither."""
+    try:
+        call("GET", address, "/ready", key=key)
+        return bool(json.loads(call("GET", address, "/model_info", key=key))["weight_version"] != weight_version)
+    except PeerUnavailableError as error:
+        return error.why.startswith("HTTP Error 503")
+    except (ValueError, KeyError, TypeError):
+        return False
+
+
 def fetch_prefill_info(
     address: str, settings: Mapping[str, object], draftless_aux_sizes: Sequence[int] | None = None
 ) -> PrefillInfo:

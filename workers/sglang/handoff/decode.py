@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import time
 from collections.abc import Container, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -33,6 +34,7 @@ __all__ = ["DecodeManager", "Receiver"]
 
 _MAX_PREFILL_INSTANCES = 4096
 _MAX_RECOMPUTES = 16
+_UPDATE_POLL_SECONDS = 0.25
 _NO_HIDDEN_STATES_BYTES = 64  # The size of SGLang's placeholder for a drafter's input.
 
 
@@ -84,10 +86,10 @@ class DecodeManager(Manager):
         """Ask the prefill instance to recompute the KV of a request that SGLang's ``/pause_generation`` has preempted."""
         is_needed = isinstance(receiver, Receiver) and receiver.needs_recompute and receiver.conclude_state is None
         if is_needed and not any(self.position):
-            address = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}"
-            key = get_serving().api_key
             body = receiver.inputs.complete(payload)
-            receiver.calls.append(self._recomputes.submit(bootstrap.call, "POST", address, "/generate", body, self.timeout, key))
+            # The prefill instance may still have the request of an earlier hand-off, and would refuse its ID.
+            body["rid"] = f"{body['rid']}-{receiver.bootstrap_room}"
+            receiver.calls.append(self._recomputes.submit(self._recompute, receiver, body))
 
     def is_abort_release_safe(self, bootstrap_room: int, _: int) -> bool:
         """Return whether a failed request's pages may be freed: no transfer can write them, and all pipeline stages agree."""
@@ -95,6 +97,17 @@ class DecodeManager(Manager):
 
     def clear_deferred_abort_state(self, _: int) -> None:
         self.failed = {incoming: room for incoming, room in self.failed.items() if not incoming.done()}
+
+    def _recompute(self, receiver: Receiver, body: dict[str, Any]) -> None:
+        """Send the request once the prefill instance has this one's weights, because a trainer may update either one first."""
+        address = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}"
+        key = get_serving().api_key
+        while receiver.conclude_state is None:
+            version = self.identity.weight_version
+            if version is None or not bootstrap.is_behind(address, version, key):
+                bootstrap.call("POST", address, "/generate", body, self.timeout, key)
+                return
+            time.sleep(_UPDATE_POLL_SECONDS)
 
     def _list_draftless_aux_sizes(self) -> list[int] | None:
         """Return the row sizes that the metadata buffers would have without a drafter, or None if they have those."""

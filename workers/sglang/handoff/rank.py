@@ -275,6 +275,10 @@ class Transfer:
     def abort(self) -> None:
         self._fail(ABORT_REASON_REQUEST)
 
+    def interrupt(self, reason: str) -> None:
+        """Fail with ``reason``, which SGLang does not take for an operator's abort."""
+        self._fail(reason)
+
     def clear(self) -> None:
         if self.conclude_state is None:
             self._fail(None)

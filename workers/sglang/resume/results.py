@@ -12,13 +12,13 @@ from typing import Any
 
 from kvferry.common.protocol.trails import MIN_LOGPROB, Computation, Difference, Logprobs, Output
 from kvferry.workers.resume.stream import Stream
+from kvferry.workers.sglang.constants import REQUESTED_ABORT
 
 __all__ = ["Results", "read_logprobs"]
 
 _CHOSEN = "output_token_logprobs"
 _TOP = "output_top_logprobs"
 _NUM_LOGPROBS = "output_token_logprobs_length"
-_REQUESTED_ABORT = "Aborted by AbortReq"  # During a hand-off, SGLang reports /abort_request with this and status 500.
 
 Result = dict[str, Any]
 
@@ -98,7 +98,7 @@ class Results:
         The router needs the status even before the first token, because the Messages and Responses APIs leave it out of their
         events. An invalid request or an operator's abort then ends with SGLang's own events.
         """
-        is_server_error = status >= 500 and _REQUESTED_ABORT not in message
+        is_server_error = status >= 500 and REQUESTED_ABORT not in message
         if self._cached or self._earlier or is_server_error:
             self._stream.fail(status, message)
 

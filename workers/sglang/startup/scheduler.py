@@ -99,6 +99,12 @@ def start_withdrawal(rank: Rank) -> None:
     SchedulerHooks(rank.queue.scheduler, identity.set_withdrawal_salt)
 
 
+def start_pauses(rank: Rank) -> None:
+    from kvferry.workers.sglang.compat import pauses
+
+    pauses.install(rank.queue, is_prefill=rank.manager.role.prefills)
+
+
 def start_early_sends(rank: Rank) -> None:
     from kvferry.workers.sglang.compat.early_sends import send_loaded_prefixes
 

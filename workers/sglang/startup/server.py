@@ -16,6 +16,7 @@ from kvferry.workers.sglang.api_server import ApiServer
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.token_ids import check_token_ids
 
 
@@ -93,6 +94,22 @@ def _read_hits(result: Any) -> HitCount | None:
             return HitCount(num_cached, num_tokens)
         case _:
             return None
+
+
+def start_pauses(server: ApiServer) -> None:
+    from kvferry.workers.sglang.compat import pause_reports
+
+    pause_reports.install(server.manager)
+
+
+def start_weight_status(server: ApiServer) -> None:
+    from kvferry.workers.sglang.request.versions import VersionReporter
+
+    read = server.manager.config_value
+    status = WeightStatus(read("host"), read("port"))
+    reporter = VersionReporter(server.stack, lambda: status.explain(str(read("weight_version"))) is not None)
+    subscribe(server.manager, "generate_request", Subscriber.VERSIONS, reporter.generate)
+    server.stack = reporter
 
 
 def start_adapter_receipts(server: ApiServer) -> None:
