@@ -3,6 +3,7 @@
 The fleet must serve ``tiny_llama`` with seed 0 as the model "tiny", and its router must have ``verify.ADMIN_KEY``.
 """
 
+import copy
 import json
 import random
 import threading
@@ -14,7 +15,7 @@ from itertools import count
 
 import httpx
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, DynamicCache
 
 from tests.fakes import verify
 from tests.support.tiny_models import tiny_llama
@@ -55,16 +56,33 @@ class Checkpoints:
     def check(self, rollout):
         """Assert that the weights which a rollout names give its tokens, one version after the other."""
         assert rollout.versions or not rollout.tokens, rollout
-        num_explained = 0
-        for version in rollout.versions or ():
+        if rollout.tokens:
             with torch.no_grad():
-                logits = self.models[version](torch.tensor([rollout.prompt + rollout.tokens])).logits[0]
-            rows = logits[len(rollout.prompt) - 1 :]
-            for row, token in zip(rows[num_explained:], rollout.tokens[num_explained:], strict=False):
-                if row[token] < row.max() - _TIE:
-                    break
-                num_explained += 1
-        assert num_explained == len(rollout.tokens), f"the named weights do not give token {num_explained}: {rollout}"
+                assert self._explains(rollout, rollout.versions, DynamicCache()), f"other weights gave these tokens: {rollout}"
+
+    def _explains(self, rollout, versions, cache):
+        """Return whether ``versions`` give the tokens that follow the KV in ``cache``.
+
+        At an update, a plain engine either keeps a running request's KV or computes it again with the new weights.
+        """
+        sequence = rollout.prompt + rollout.tokens
+        start = cache.get_seq_length()
+        logits = self._extend(versions[0], cache, sequence[start:-1])
+        sampled = range(max(start, len(rollout.prompt) - 1), len(sequence) - 1)
+        wrong = [at for at in sampled if logits[at - start][sequence[at + 1]] < logits[at - start].max() - _TIE]
+        if not wrong or len(versions) == 1:
+            return not wrong
+        for switch in range(wrong[0], max(start - 1, 0), -1):
+            cache.crop(switch - cache.get_seq_length())
+            recomputed = DynamicCache()
+            self._extend(versions[1], recomputed, sequence[:switch])
+            if any(self._explains(rollout, versions[1:], each) for each in (copy.deepcopy(cache), recomputed)):
+                return True
+        return False
+
+    def _extend(self, version, cache, tokens):
+        """Add the KV of ``tokens`` to ``cache``, and return their logits."""
+        return self.models[version](torch.tensor([tokens]), past_key_values=cache, use_cache=True).logits[0]
 
 
 def draw_prompt(seed):
