@@ -82,7 +82,7 @@ class Checkpoints:
 
     def _extend(self, version, cache, tokens):
         """Add the KV of ``tokens`` to ``cache``, and return their logits."""
-        return self.models[version](torch.tensor([tokens]), past_key_values=cache, use_cache=True).logits[0]
+        return self.models[version](torch.tensor([tokens]), cache=cache, use_cache=True).logits[0]
 
 
 def draw_prompt(seed):
