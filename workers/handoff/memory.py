@@ -219,7 +219,7 @@ class StagedMemory:
     def _pair_blocks(self, blocks: Blocks, host: _HostPages, slots: Sequence[int]) -> list[PageCopy]:
         """Return the copies between blocks and slots: one, or one for each layer if the layers have different blocks."""
         rows = np.atleast_2d(blocks) if isinstance(blocks, np.ndarray) else [blocks]
-        if len(rows) == 1 or (rows == rows[0]).all():
+        if len(rows) == 1 or np.all(rows == rows[0]):
             return [PageCopy(self._pages, rows[0], host.arrays, slots, host.geometry)]
         width = len(host.arrays) // len(rows)
         layers = [slice(layer * width, (layer + 1) * width) for layer in range(len(rows))]

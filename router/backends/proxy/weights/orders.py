@@ -153,9 +153,10 @@ class WeightOrders:
         try:
             async with running_timeout(_EXAMINE_SECONDS if checkpoint else _COPY_SECONDS):
                 status, answer = await client.fetch(PATH, {**headers, **client.key.get_headers()}, body)
-            reply = msgspec.json.decode(answer, type=Reply)
         except TimeoutError:
             raise PeerUnavailableError(f"{PATH} timed out", where=where) from None
+        try:
+            reply = msgspec.json.decode(answer, type=Reply)
         except msgspec.DecodeError:
             hint = "Give the router the engine's KVFERRY_AUDIT_KEY and --engine-api-key-file."
             raise PeerUnavailableError(f"{PATH} returned HTTP {status}", where=where, hint=hint) from None
