@@ -96,6 +96,10 @@ class RefusedError(PeerUnavailableError):
     """A healthy instance will not continue a request, because it differs from the one that has served it so far."""
 
 
+class BadPrefixError(PeerUnavailableError):
+    """A healthy engine has found NaNs in a request's cached prefix. It computes the prefix again for a retry."""
+
+
 class PausedError(PeerUnavailableError):
     """An engine is paused or asleep. That is no failure, so the request waits for an instance that runs."""
 
@@ -127,7 +131,7 @@ def may_be_lag(error: KvferryError) -> bool:
 
 def find_scope(error: KvferryError) -> Scope:
     """Return the narrowest scope that explains a failed attempt."""
-    if isinstance(error, RouterError | LagError | RefusedError | PausedError):
+    if isinstance(error, RouterError | LagError | RefusedError | BadPrefixError | PausedError):
         return Scope.REQUEST
     if isinstance(error, UnexplainedError):
         return Scope.UNDECIDED
@@ -140,7 +144,8 @@ def find_scope(error: KvferryError) -> Scope:
 
 def apply_health(error: PeerUnavailableError, *, is_healthy: bool | None) -> PeerUnavailableError:
     """Reclassify an instance's failure by a health check that followed it. None means that the check timed out."""
-    if isinstance(error, EngineError):  # The instance has just responded, so a slow check only shows that it is busy.
+    # The instance has just responded, so a slow check only shows that it is busy.
+    if isinstance(error, EngineError | BadPrefixError):
         return recast(error, PeerUnavailableError) if is_healthy is False else error
     return recast(error, UnexplainedError) if is_healthy and not isinstance(error, StoppingError) else error
 

@@ -133,6 +133,13 @@ class KvferryStorage(HiCacheStorage):
     def batch_set_v2(self, transfers: Sequence[Any], extra_info: object = None) -> dict[str, list[bool]]:
         return {each.name: self._copy_extra(each, is_write=True) for each in transfers}
 
+    def discard_pages(self, keys: Sequence[str], first: int) -> None:
+        """Start deleting a prefix's pages from index ``first`` on, in which the scheduler has found NaNs."""
+        try:
+            self._client.discard(keys, first)
+        except KvferryError as error:
+            self._report(str(error))
+
     def clear(self) -> NoReturn:
         raise ConfigError("one instance cannot clear the shared KV store", hint="Set a new weight version instead.")
 

@@ -14,3 +14,6 @@ RUNNING_TIMEOUT = "Request running timeout reached."
 
 WAITING_TIMEOUT = "Request waiting timeout reached."
 """SGLang's message for SGLANG_REQ_WAITING_TIMEOUT, with which an instance sheds load."""
+
+BAD_PREFIX = "External KV cache load failed: the cached prefix has NaNs, and a retry computes it again"
+"""kvferry's message on an SGLang prefill instance. It starts like one of SGLang's, on which earlier routers retry too."""

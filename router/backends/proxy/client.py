@@ -10,6 +10,7 @@ from typing import Any
 import aiohttp
 
 from kvferry.common.open_files import explain_exhaustion
+from kvferry.common.protocol.retries import BAD_PREFIX
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.router.api.auth import EngineKey
@@ -17,7 +18,7 @@ from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.http.session import Session, WebSocket
-from kvferry.router.fleet.blame import EngineError, PausedError, UnexplainedError
+from kvferry.router.fleet.blame import BadPrefixError, EngineError, PausedError, UnexplainedError
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.bodies import parse, write
 
@@ -31,6 +32,7 @@ _ENGINE_DEAD = re.compile(
 )
 # vLLM's refusal of a request during a pause, from 0.36 on. Earlier releases queue the request.
 _PAUSED = re.compile(r'(?:^|"message": ?")Generation is paused')
+_BAD_PREFIX = re.compile(rf'(?:^|"message": ?")(?:500: )?{re.escape(BAD_PREFIX)}')
 
 
 class EngineCrashedError(Exception):
@@ -73,6 +75,8 @@ class Client:
             return EngineCrashedError(why)
         if _PAUSED.search(why):
             return PausedError("the engine is paused", where=Where(peer=self.name))
+        if _BAD_PREFIX.search(why):
+            return BadPrefixError("the cached prefix has NaNs", where=Where(peer=self.name))
         if is_internal:  # Whether the request or the instance is at fault is decided later.
             return EngineError("the engine returned an internal error", where=Where(peer=self.name), why=why)
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)

@@ -105,10 +105,19 @@ def _run_with_other_weights(run, scheduler, batch, *args, **kwargs):
 
 
 def _run_with_nans(run, scheduler, *args, **kwargs):
-    if not _read_fault(f"NaN on {scheduler.disaggregation_mode.value}"):
+    """The fault can be limited to one ``token``. It then ends with the first step that has it, if it ``is_passing``."""
+    if not (fault := _read_fault(f"NaN on {scheduler.disaggregation_mode.value}")):
         return run(scheduler, *args, **kwargs)
-    embedding = scheduler.tp_worker.model_runner.model.model.embed_tokens
-    with embedding.register_forward_hook(lambda _, __, output: output * torch.nan):
+
+    def spoil(_, inputs, output):
+        if "token" not in fault:
+            return output * torch.nan
+        is_hit = inputs[0] == fault["token"]
+        if is_hit.any() and fault.get("is_passing"):
+            _ended.add(fault["id"])
+        return output.masked_fill(is_hit[:, None], torch.nan)
+
+    with scheduler.tp_worker.model_runner.model.model.embed_tokens.register_forward_hook(spoil):
         return run(scheduler, *args, **kwargs)
 
 

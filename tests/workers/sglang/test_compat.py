@@ -13,14 +13,14 @@ from tests.support.engine_names.uses import find_undeclared
 # The attributes of other packages' objects, which the search takes for SGLang's.
 FOREIGN = {
     "torch and numpy": "clone cpu data data_ptr detach device is_contiguous long nbytes numel numpy reshape shape to tobytes "
-    "parameters type unflatten untyped_storage view wait_stream",
+    "parameters type unflatten untyped_storage view wait_stream any is_cuda isnan",
     "transformers": "architectures get_vocab",
     # The last is an entry of the application's state, whose absence the server reports when it starts.
     "starlette": "body headers scope openai_serving_responses",
     "zmq": "sockets",
     "kvferry": "_client abandon abort block_tokens blocks close digest done finish first_head future id is_arrival is_done "
     "interrupt is_draft is_replicated job layer load_events metadata needs_recompute note_report num_tokens obstacle "
-    "open_weights order origin poll pool read reading set_exception states tensors tp_sizes",
+    "open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait",
 }
 # The features whose names the files with each prefix may use. The other files belong to the core.
 OWNERS = {
@@ -30,6 +30,7 @@ OWNERS = {
     ("compat/chat_streams",): ["text_failover"],
     ("compat/early_sends",): ["early_sends"],
     ("compat/moves", "handoff/moves", "resume/offers"): ["failover", "moves_with_kv"],
+    ("compat/nans",): ["nan_recovery"],
     ("compat/pause",): ["pauses"],
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],

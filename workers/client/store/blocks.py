@@ -41,6 +41,7 @@ from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.client.store.value_format import VALUES_MODEL
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.session.attachment import Attachment, request_pool
+from kvferry.workers.session.discarding import discard_blocks
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking
 
@@ -274,6 +275,11 @@ class StoreSession(PoolSession):
                 await _copy(attachment, slots, *get_target(len(slots)), to_pool=False)
                 await confirm_read(hold, started)
         return len(slots)
+
+    async def discard(self, keys: Sequence[BlockKey], first: int) -> None:
+        """Delete a prefix's blocks from index ``first`` on, because that one is bad."""
+        await self.use()
+        await discard_blocks(self._pool_dir, keys, first)
 
     def _allocate(self, num_blocks: int) -> Array:
         spec = self.spec

@@ -18,6 +18,7 @@ from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.client.store.blocks import Blocks, Named, StoreSession
 from kvferry.workers.client.store.sharing import Sharing
+from kvferry.workers.session.discarding import MAX_DISCARD_SECONDS
 from kvferry.workers.session.sharing import Share
 
 __all__ = ["PartClient"]
@@ -112,6 +113,11 @@ class PartClient(Client):
         get_target = None if blocks is None else lambda count: (blocks, np.arange(count))
         work = partial(store.read, _derive_keys(space, names, extra), get_target, 0.0, named, skip_objects=skip_objects)
         return Job(self._jobs, "get_blocks", work, None).result()
+
+    def discard(self, names: Sequence[str], first: int) -> None:
+        """Start deleting a prefix's blocks from index ``first`` on, in every tier. That waits for their readers."""
+        store, space = self._get_store()
+        Job(self._jobs, "discard_blocks", partial(store.discard, space.hash_names(names), first), MAX_DISCARD_SECONDS)
 
     def _list_salts(self) -> list[str]:
         version, salts = self._salts

@@ -9,7 +9,8 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from kvferry.workers.device.small_copies import upload
 from kvferry.workers.sglang.audit.rows import Format, find_format
 from kvferry.workers.sglang.cache.buffers import Buffer, Entry
 from kvferry.workers.sglang.cache.groups import Geometry, describe_arrays
+from kvferry.workers.withdrawal.pages import flag_non_finite
 
 _WINDOWS = ("swa", "block_scale_swa")
 _PAGED = ("kv", "dsa", "block_scale", "minimax_dense_kv", "minimax_index_k", "qsa_compressed", *_WINDOWS)
@@ -128,6 +130,24 @@ class Layers:
         # Avoid the copy that torch.cat() would make if there is only one tensor to join, as for the large recurrent states.
         joined = torch.cat(heads, 1) if len(heads) > 1 else heads[0]
         return self._tp_rank * num_heads, joined
+
+    def count_finite(self, prompt: Prompt) -> int:
+        """Return how many of a prompt's leading tokens have no known NaN or infinity in their KV. This waits for the device.
+
+        Only full attention is read, because a request may have freed its windows and has overwritten its states.
+        """
+        count = len(prompt.tokens)
+        for layer in self.tokens:
+            address = layer.address
+            found = layer.format
+            if found.decode is None or layer.is_draft or address.is_window or address.is_ring or count < address.ratio:
+                continue
+            positions = torch.arange(count // address.ratio, device=prompt.slots.device) * address.ratio
+            row_bytes = found.num_heads * found.head_bytes
+            flags = flag_non_finite(partial(_read_floats, found), address.locate(prompt, positions), row_bytes)
+            if any(flags):
+                count = (flags.index(True) + 1) * address.ratio - 1
+        return count
 
     def _add(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
         kind = entry.kind
@@ -257,6 +277,10 @@ class Layers:
         if kind in _WINDOWS:
             return Address(ratio, in_window, lambda *place: in_window_pool(*place) // ratio, is_window=True)
         return Address(ratio, lambda _: 0, lambda prompt, positions: prompt.slots[positions] // ratio)
+
+
+def _read_floats(found: Format, rows: torch.Tensor) -> torch.Tensor:
+    return cast("Callable[[torch.Tensor], torch.Tensor]", found.decode)(found.gather(rows))
 
 
 def _has_integers(buffer: Buffer) -> bool:

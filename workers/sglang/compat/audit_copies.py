@@ -118,5 +118,5 @@ def observe_stored_states(
             callback(request, request.cached_tokens, request.kv.mamba_pool_idx, True)
 
     subscribe(tree, "checkpoint", Subscriber.AUDITS, checkpoint)
-    intercept(scheduler, "run_batch", run_batch)
+    subscribe(scheduler, "run_batch", Subscriber.AUDITS, run_batch)
     intercept(runner, "_maybe_execute_deferred_mamba_cow_and_clear", prepare_states)

@@ -27,6 +27,7 @@ class Subscriber(Enum):
     TIMING = auto()
     WITHDRAWAL = auto()
     HIT_COUNTS = auto()
+    NANS = auto()
 
 
 ORDER = {
@@ -40,7 +41,14 @@ ORDER = {
         Subscriber.AUDITS,
     ),
     # An audit may set the request's cache key, which the core extends by the adapter's digest. Failover compares that digest.
-    "_add_request_to_queue": (Subscriber.AUDITS, Subscriber.CORE, Subscriber.ROUTED_EXPERTS, Subscriber.FAILOVER),
+    # Bad prefixes are known by the complete key.
+    "_add_request_to_queue": (
+        Subscriber.AUDITS,
+        Subscriber.CORE,
+        Subscriber.NANS,
+        Subscriber.ROUTED_EXPERTS,
+        Subscriber.FAILOVER,
+    ),
     # Moves may return suspended requests to the batch. The core must count their memory, and failover must check their weights.
     "update_running_batch": (Subscriber.MOVES, Subscriber.CORE, Subscriber.AUDITS, Subscriber.FAILOVER),
     # These act on the result, so the last acts first. A move replaces the receiver that the other two have completed.
@@ -55,6 +63,8 @@ ORDER = {
     # Recording a request is not part of its tokenization time.
     "_send_one_request": (Subscriber.TIMING, Subscriber.FAILOVER),
     "_result_dispatcher": (Subscriber.WITHDRAWAL, Subscriber.CACHE_FEED, Subscriber.MOVES),
+    "run_batch": (Subscriber.NANS, Subscriber.AUDITS),
+    "forward": (Subscriber.NANS, Subscriber.WITHDRAWAL),
     "_init_kv_manager": (Subscriber.AUDITS, Subscriber.CORE),
     # This is the constructor of the TokenizerManager.
     "__init__": (Subscriber.CORE,),

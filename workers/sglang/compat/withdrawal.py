@@ -14,7 +14,6 @@ from typing import Any
 from sglang.srt.disaggregation.kv_events import is_kv_publisher_rank
 from sglang.srt.managers.io_struct import AbortReq
 
-from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.withdrawal.logits import NanCounter
 from kvferry.workers.withdrawal.state import WithdrawalState
@@ -62,7 +61,7 @@ class SchedulerHooks:
         self._state = WithdrawalState(drop_kv)
         self._counter = NanCounter()
         subscribe(scheduler, "process_input_requests", Subscriber.WITHDRAWAL, self._process)
-        intercept(scheduler.tp_worker.model_runner, "forward", self._observe)
+        subscribe(scheduler.tp_worker.model_runner, "forward", Subscriber.WITHDRAWAL, self._observe)
 
     def _process(self, original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
         others = []

@@ -515,6 +515,25 @@ WITHDRAWAL = list_names(
     },
 )
 
+NAN_RECOVERY = (
+    *_AUDITED_POOLS,
+    *_AUDITED_FORMATS,
+    *list_names(
+        "to keep KV with NaNs from later requests",
+        {
+            SCHEDULER: "page_size req_to_token_pool tree_cache",
+            REQUEST: "cache_salt cached_tokens last_node request_discard rid skip_radix_cache_insert "
+            "storage_hit_length storage_hit_start",
+            RADIX_CACHE: "cache_controller get_prefix_hash_values tree_core",
+            "managers.": "req_types:FINISH_ABORT req:ReqKvInfo.cache_protected_len req:ReqKvInfo.holds_kv "
+            "cache_controller:HiCacheController.storage_backend",
+            "mem_cache.unified_cache.unified_tree_core:": "UnifiedTreeCore.get_hash_values",
+            "model_executor.model_runner:": "ModelRunnerOutput.logits_output",
+            "layers.logits_processor:": "LogitsProcessorOutput.next_token_logits",
+        },
+    ),
+)
+
 TRANSFER_ERRORS = list_names(
     "to report a failed hand-off on /v1/messages",
     {"entrypoints.anthropic.serving:": "_scrub_error_message(message) _scrub_error_message(status_code)"},

@@ -224,6 +224,26 @@ _WITHDRAWAL = Feature(
     ),
 )
 
+_NAN_RECOVERY = Feature(
+    OptionalFeature.NAN_RECOVERY,
+    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached and stored like any other.",
+    parts=(
+        Part(
+            Place.SCHEDULER,
+            needs.STATES + needs.NAN_RECOVERY,
+            declare_patches(
+                "to keep KV with NaNs from later requests",
+                {
+                    SCHEDULER: "_add_request_to_queue run_batch process_batch_result",
+                    "model_executor.model_runner:ModelRunner.": "forward",
+                },
+                replacement="a check of each request's logits, and the eviction of one prefix",
+            ),
+            start=scheduler.start_nan_recovery,
+        ),
+    ),
+)
+
 _FIRST_TOKEN = Feature(
     OptionalFeature.FIRST_TOKEN,
     without="The first token waits for the second, unless `--disaggregation-decode-first-token-stream` is `admission`.",
@@ -469,6 +489,7 @@ FEATURES = (
     _AUDITS,
     _CACHE_FEED,
     _WITHDRAWAL,
+    _NAN_RECOVERY,
     _FIRST_TOKEN,
     _EARLY_SENDS,
     _IDLE_WAITS,

@@ -8,8 +8,9 @@ from typing import Any, cast
 from kvferry.errors import ConfigError
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.features.selection import VARIABLE
+from kvferry.workers.sglang.cache.pools import view_entries
 from kvferry.workers.sglang.compat.disaggregation import envs, get_disagg
-from kvferry.workers.sglang.compat.runtime import gather, gather_stages
+from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel
 from kvferry.workers.sglang.features import get_features, list_chosen
 from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.decode import DecodeManager
@@ -103,6 +104,19 @@ def start_pauses(rank: Rank) -> None:
     from kvferry.workers.sglang.compat import pauses
 
     pauses.install(rank.queue, is_prefill=rank.manager.role.prefills)
+
+
+def start_nan_recovery(rank: Rank) -> None:
+    parallel = get_parallel()
+    if parallel.pp_size > 1 or parallel.attn_cp_size > 1:
+        raise FeatureUnavailableError("pipeline stages and context-parallel ranks do not all see the logits", is_expected=True)
+    from kvferry.workers.sglang.audit.layers import Layers
+    from kvferry.workers.sglang.compat.nans import NanRecovery
+
+    def describe_layers() -> Layers:
+        return Layers(*view_entries(rank.queue, rank.manager.kv_args), 0, parallel.attn_tp_rank)
+
+    NanRecovery(rank.queue.scheduler, describe_layers)
 
 
 def start_early_sends(rank: Rank) -> None:
