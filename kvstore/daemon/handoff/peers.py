@@ -280,6 +280,9 @@ class Peers:
             self._stalls.suspect(data_address)
             fields = logs.shown(peer=peer.address, data=data_address, why=error)
             if not peer.is_released:
+                # The port may have closed only because the peer has just died. This call then fails, or names its successor.
+                if await self.call_rpc(peer.address, api.LOCATE_CHANNEL, Empty(), _CONNECT_SECONDS) != located:
+                    return await self._connect(peer)
                 log.warning("hand-offs are slower because the peer's data port is unreachable from here: %s", fields)
             return False
         peer.is_released = False

@@ -225,6 +225,24 @@ async def test_handoff_requests_fall_back_to_grpc_while_the_peers_data_port_is_u
     await eventually(uses_channel, "the channel is used", 60)
 
 
+async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unreachable(engines, rpcs, caplog, monkeypatch):
+    call_rpc = peers.Peers.call_rpc
+
+    async def locate_predecessor_once(self, address, method, *arguments):
+        if method is api.LOCATE_CHANNEL and predecessors:
+            return predecessors.pop()
+        return await call_rpc(self, address, method, *arguments)
+
+    monkeypatch.setattr(peers.Peers, "call_rpc", locate_predecessor_once)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        predecessors = [f"p@127.0.0.1:{closed.getsockname()[1]}"]
+        await hand_off(*engines)
+    assert not predecessors
+    assert rpcs["HandOver"] == 0
+    assert "data port is unreachable" not in caplog.text
+
+
 async def test_peer_that_sends_an_invalid_frame_is_disconnected_without_affecting_other_handoffs(cluster, engines):
     await hand_off(*engines, "before")
     waiting = m.Call(1, m.Request("later", m.Action.AWAIT_START, early=True))
