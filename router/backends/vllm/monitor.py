@@ -242,8 +242,20 @@ class Monitor(ProxyMonitor):
                 return not await self._run_canary(headers)
         except PausedError:
             return False
-        except (TimeoutError, PeerUnavailableError):
+        except PeerUnavailableError:
             return True
+        except TimeoutError:
+            # Nor does an engine respond while it loads weights, which a trainer has it do right after the pause.
+            return not (self._can_pause and await self._denies_shutdown())
+
+    async def _denies_shutdown(self) -> bool:
+        """Return whether the API server has had no SIGTERM. Only a current plug-in reports one before it aborts anything."""
+        with contextlib.suppress(TimeoutError, PeerUnavailableError):
+            async with running_timeout(DIAGNOSIS_SECONDS):
+                _, headers, _ = await self.client.fetch_with_headers("/health")
+            self._read_features(headers)
+            return Feature.PROOF in self.features and not self.is_leaving
+        return False
 
     def request_step(self) -> None:
         self._wants_step = True
