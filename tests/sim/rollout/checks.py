@@ -17,6 +17,8 @@ MIRROR_SECONDS = 8.0
 _CHECK_SECONDS = 0.5
 # How long a router may take to tell an operator's abort from a shutdown.
 _CANARY_SECONDS = 2.0
+# Only the next health check shows a router that an instance works on a request which does not stream.
+_UNSEEN_SECONDS = 2.5
 _MIN_SECONDS_BETWEEN_TRIES = 4.0
 _MIN_TOKENS_LEFT = 16
 
@@ -216,13 +218,19 @@ def _check_error(history):
     has_fault = any(each.has_failed and each.closed_at >= owners[-1].opened_at for each in owners)
     # A failover without a trail can still turn out to be impossible later, when its output reaches a parser.
     continues_text = owners and owners[-1].is_resumed and "kvferry_trail" not in owners[-1].job.connection.body
-    if owners and not (has_fault or continues_text):
+    if owners and not (has_fault or continues_text or _looked_queued(history, owners[-1])):
         return f"lost: {owners[-1].instance.name} had no fault, but {history.error}"
     lacks_adapter = history.request.uses_adapter and isinstance(history.error, UnknownModelError)
     is_valid = bool(history.answer.ids) or not (history.is_invalid or lacks_adapter)
     if HTTP[history.error.reason].status < 500 and is_valid:
         return f"client blamed: {history.error}"
     return None
+
+
+def _looked_queued(history, owner):
+    """A router cannot see that a request without streaming has begun just before a pause, and starts it over like a new one."""
+    pauses = [start for start, end in owner.instance.pauses if start <= owner.closed_at <= end + _CHECK_SECONDS]
+    return not history.request.streams and any(start < owner.took_over_at + _UNSEEN_SECONDS for start in pauses)
 
 
 def _may_get_error_late(history):

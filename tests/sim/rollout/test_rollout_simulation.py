@@ -79,8 +79,15 @@ def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
     assert done.returncode == 0, done.stdout
 
 
-def test_drained_instance_that_returns_with_the_original_weights_gets_no_requests():
-    done = simulate("--first=2000383", "--seeds=1", has_trainers=True)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(2000383, id="a drained instance returns with the original weights"),
+        pytest.param(4001819, id="vLLM begins to load weights before the router has judged the abort of its pause"),
+    ],
+)
+def test_rollout_invariants_hold_in_rarely_generated_updates(seed):
+    done = simulate(f"--first={seed}", "--seeds=1", has_trainers=True)
     assert done.returncode == 0, done.stdout
 
 
