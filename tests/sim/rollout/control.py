@@ -181,7 +181,7 @@ class Control:
 
     async def _serve_state(self, _):
         await self._wait_for_core()
-        return {"is_paused": bool(self.mode), "is_sleeping": self.is_asleep}
+        return {"is_paused": bool(self.mode), "is_sleeping": bool(self.mode) or self.is_asleep}
 
     async def _serve_pause(self, connection):
         await self.pause(connection.query["mode"], clears_cache=connection.query["clear_cache"] == "true")

@@ -62,6 +62,8 @@ class VllmServer(Server):
             f'vllm:kv_cache_usage_perc{{engine="0"}} {self._instance.count_reported_tokens(0) / settings.capacity}',
             f'vllm:generation_tokens_total{{engine="0"}} {self._scheduler.num_steps}',
         ]
+        if self._instance.control and self._instance.control.is_asleep:
+            lines.append('vllm:engine_sleep_state{engine="0",sleep_state="awake"} 0.0')
         loads = map(self._instance.count_reported, range(settings.num_ranks))
         lines += [f'vllm:num_requests_running{{engine="{rank}"}} {load}' for rank, load in enumerate(loads)]
         for outcome in ("received", "lost") if self._world.plan.has_pool else ():
