@@ -17,8 +17,8 @@ MIRROR_SECONDS = 8.0
 _CHECK_SECONDS = 0.5
 # How long a router may take to tell an operator's abort from a shutdown.
 _CANARY_SECONDS = 2.0
-# Only the next health check shows a router that an instance works on a request which does not stream.
-_UNSEEN_SECONDS = 2.5
+# The manual gives about 5 s, and a router may not have checked the instance for another 2 s.
+_UNSEEN_SECONDS = 7.0
 _MIN_SECONDS_BETWEEN_TRIES = 4.0
 _MIN_TOKENS_LEFT = 16
 
