@@ -128,3 +128,11 @@ async def test_image_is_encoded_again_after_an_update_that_keeps_the_caches(depl
     new = await describe(instance, SEEDS)
     await instance.post("/reset_encoder_cache")
     assert new == await describe(instance, SEEDS, cache_salt="computed") != old
+
+
+async def test_image_is_served_after_a_reload_of_the_same_weights(deployment, tmp_path):
+    model = tiny_blip2(tmp_path)
+    [instance] = await start(deployment, model, first=FLAGS)
+    before = await describe(instance, SEEDS)
+    await instance.reload(model)
+    assert await describe(instance, SEEDS, cache_salt="computed") == before

@@ -44,6 +44,7 @@ __all__ = [
 ]
 
 _WEIGHT_RPCS = ("reload_weights", "finish_weight_update", "kvferry_set_weight_version", "kvferry_fetch_weights")
+_RELOAD_RPCS = ("reload_weights", "kvferry_fetch_weights")
 _LIVENESS_SECONDS = 0.5
 
 Handler = Callable[..., Any]
@@ -252,6 +253,23 @@ def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
     intercept(core, "collective_rpc", call)
     intercept(core, "resume_scheduler", notify)
     intercept(core, "add_lora", notify)
+
+
+def reset_encoder_cache_after_reloads() -> None:
+    """Patch the ``EngineCore`` under construction to reset its encoder cache after the workers have reloaded their weights.
+
+    vLLM's workers drop their embeddings in ``reload_weights``, but its scheduler still lists them. The next step that needs one
+    would crash the engine with "Encoder cache miss".
+    """
+    core = require_on_stack("EngineCore")
+
+    def call(original: Handler, /, method: object, *args: Any, **kwargs: Any) -> Any:
+        results = original(method, *args, **kwargs)
+        if method in _RELOAD_RPCS:
+            core.reset_encoder_cache()
+        return results
+
+    intercept(core, "collective_rpc", call)
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:

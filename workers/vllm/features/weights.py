@@ -32,7 +32,7 @@ _UPDATE_METHODS = (
 
 _IN_SCHEDULER = Part(
     Place.SCHEDULER,
-    needs=declare_needs("to notice weight updates", {names.CORE: "vllm_config"}),
+    needs=declare_needs("to notice weight updates", {names.CORE: "vllm_config reset_encoder_cache"}),
     patches=(
         *(
             Patch(names.CORE + method, "to hold new requests until the ranks have checked their weights", _UPDATE_HOOK)

@@ -1,8 +1,9 @@
 """Keeps the media embeddings of earlier weights away from new requests.
 
-vLLM caches the encoder's output by a media item's ID, and a weight update leaves that cache alone unless the trainer resets it.
-kvferry cannot reset it either, because kept requests may still need their entries. A new request for such an item therefore gets
-another ID for it, under which vLLM encodes it again. Hand-offs and store keys use the original ID.
+vLLM caches the encoder's output by a media item's ID, and an update other than ``reload_weights`` leaves that cache alone unless
+the trainer resets it. The scheduler learns of such an update only after a step, when kept requests may be using their entries. A
+new request for such an item therefore gets another ID for it, under which vLLM encodes it again. Hand-offs and store keys use the
+original ID.
 """
 
 from __future__ import annotations

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.vllm.compat.check import is_gpu_worker
-from kvferry.workers.vllm.compat.runtime import require_on_stack, watch_prefix_cache_resets, watch_unmapping, watch_weight_rpcs
+from kvferry.workers.vllm.compat.runtime import (
+    require_on_stack,
+    reset_encoder_cache_after_reloads,
+    watch_prefix_cache_resets,
+    watch_unmapping,
+    watch_weight_rpcs,
+)
 from kvferry.workers.vllm.compat.weight_status import serve_weight_status
 from kvferry.workers.vllm.features import Place
 from kvferry.workers.vllm.features.hooks import WorkerHooks
@@ -25,6 +31,7 @@ def watch_engine_core(context: SchedulerContext) -> None:
     watch_prefix_cache_resets(context.block_pool, context.side.reset_prefix_cache)
     if context.setup.vllm_config.model_config.multimodal_config:
         context.side.stale_embeddings = StaleEmbeddings(require_on_stack("Scheduler"))
+        reset_encoder_cache_after_reloads()
 
 
 def serve_status(context: SchedulerContext) -> None:
