@@ -152,7 +152,7 @@ class NanRecovery(SchedulerHooks):
         # Call the class's method, because the patches of the object would take this call for a possible weight update.
         replies = type(self._core).collective_rpc(self._core, _ask_rank, args=([list(each) for each in groups],))
         found = set().union(*replies)
-        bad = {}
+        bad: dict[int, int] = {}
         for starts in groups:
             bad |= {block: starts[block] for block in starts.keys() & found}
         return bad

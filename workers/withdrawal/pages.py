@@ -14,6 +14,6 @@ def flag_non_finite(read: Callable[[torch.Tensor], torch.Tensor], ids: torch.Ten
 
     ``read`` returns the float32 values of some rows, each of which takes ``row_bytes`` in the cache.
     """
-    batches = ids.split(max(1, _BATCH_BYTES // row_bytes))
+    batches = torch.split(ids, max(1, _BATCH_BYTES // row_bytes))
     is_finite = torch.cat([read(batch).flatten(1).isfinite().all(1) for batch in batches])
     return is_finite.logical_not().tolist()

@@ -24,7 +24,6 @@ from kvferry.common.protocol.retries import BAD_PREFIX
 from kvferry.workers.device.small_copies import Download
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import pack_prompt
-from kvferry.workers.sglang.audit.layers import Layers, Prompt
 from kvferry.workers.sglang.compat.runtime import reduce_to_min
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.request.bad_prefixes import BadPrefixes
@@ -33,12 +32,15 @@ log = logging.getLogger(__name__)
 
 
 class NanRecovery:
-    """Create it in every rank of a scheduler. ``describe_layers`` raises an error if the KV pool cannot be read."""
+    """Create it in every rank of a scheduler.
 
-    def __init__(self, scheduler: Any, describe_layers: Callable[[], Layers]) -> None:
+    ``count_finite`` gets a request's tokens, their KV slots and its row. It returns how many leading tokens have good KV.
+    """
+
+    def __init__(self, scheduler: Any, count_finite: Callable[[array[int], torch.Tensor, int], int]) -> None:
         self._scheduler = scheduler
         self._is_prefill = scheduler.disaggregation_mode.value == "prefill"
-        self._describe_layers = describe_layers
+        self._count_finite = count_finite
         self._bad_prefixes = BadPrefixes()
         self._flags: Download | None = None  # Whether each row of the latest logits has NaN.
         subscribe(Scheduler, "_add_request_to_queue", Subscriber.NANS, self._enqueue)
@@ -102,7 +104,7 @@ class NanRecovery:
         row = req.kv.req_pool_idx
         slots = self._scheduler.req_to_token_pool.req_to_token[row, : len(tokens)].long()
         try:
-            return self._describe_layers().count_finite(Prompt(tokens, slots, row, 0))
+            return self._count_finite(tokens, slots, row)
         except Exception:  # This must not end the engine, which may merely have no device memory left.
             log.exception("cannot search the KV cache for NaNs")
             return len(tokens)

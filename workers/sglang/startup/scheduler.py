@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -110,13 +111,14 @@ def start_nan_recovery(rank: Rank) -> None:
     parallel = get_parallel()
     if parallel.pp_size > 1 or parallel.attn_cp_size > 1:
         raise FeatureUnavailableError("pipeline stages and context-parallel ranks do not all see the logits", is_expected=True)
-    from kvferry.workers.sglang.audit.layers import Layers
+    from kvferry.workers.sglang.audit.layers import Layers, Prompt
     from kvferry.workers.sglang.compat.nans import NanRecovery
 
-    def describe_layers() -> Layers:
-        return Layers(*view_entries(rank.queue, rank.manager.kv_args), 0, parallel.attn_tp_rank)
+    def count_finite(tokens: Sequence[int], slots: Any, row: int) -> int:
+        layers = Layers(*view_entries(rank.queue, rank.manager.kv_args), 0, parallel.attn_tp_rank)
+        return layers.count_finite(Prompt(tokens, slots, row, 0))
 
-    NanRecovery(rank.queue.scheduler, describe_layers)
+    NanRecovery(rank.queue.scheduler, count_finite)
 
 
 def start_early_sends(rank: Rank) -> None:

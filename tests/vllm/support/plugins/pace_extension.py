@@ -39,12 +39,15 @@ class PaceExtension:
     def compute_nans_for(self, token):
         """Act like a model in which one token overflows, so that a client can provoke NaN."""
         embedding = self.get_model().model.embed_tokens
-        embedding.register_forward_hook(lambda _, ids, output: output.masked_fill((ids[0] == int(token))[:, None], math.nan))
+        embedding.register_forward_hook(lambda _, ids, output: output.masked_fill((ids[0] == int(token))[..., None], math.nan))
 
     def hide_nans(self, num_steps):
         """Act like a release that does not notice NaNs, and therefore stores and hands off their KV."""
         model = self.get_model().model
         numbers = itertools.count()
-        model.norm.register_forward_hook(
-            lambda _, __, output: (output[0].nan_to_num(), output[1]) if next(numbers) < int(num_steps) else output
-        )
+
+        def hide(_, __, output):
+            if next(numbers) < int(num_steps):  # Only vLLM's own implementation of the norm also returns the residual.
+                (output[0] if isinstance(output, tuple) else output).nan_to_num_()
+
+        model.norm.register_forward_hook(hide)
