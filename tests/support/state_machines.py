@@ -50,7 +50,7 @@ _DESCRIPTIONS = {
     "Hand-off": "The sending sidecar tracks each hand-off until no frame is in flight and its source blocks can be reused.",
     "Request for KV": (
         "The prefill sidecar matches each request with an offer, and fills its grant with one push for each run of readable\n"
-        "blocks. STAGING waits for the rank to download blocks into slots. ABORTING has failed, but its push may still read them.\n"
+        "blocks. STAGING waits for the rank to download blocks into slots. ABORTING has failed, but its push may read them.\n"
         "The confirmation is sent just before `served`, and the offer is closed and released after it."
     ),
     "Fill": (
