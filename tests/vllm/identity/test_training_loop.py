@@ -63,7 +63,7 @@ def kill_with_children(pid):
         kill_with_children(int(child))
 
 
-@pytest.mark.parametrize("roles", [("both", "both"), ("prefill", "decode")], ids=["pool", "fixed roles"])
+@pytest.mark.parametrize("roles", [("both", "both"), ("prefill", "decode", "decode")], ids=["pool", "fixed roles"])
 async def test_each_rollout_has_the_tokens_of_the_weights_that_it_names(tmp_path, roles):
     model = tiny_llama(tmp_path / "original", head_dim=32)
     loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ async def test_each_rollout_has_the_tokens_of_the_weights_that_it_names(tmp_path
         async def replace_instance():
             kill_with_children(get_pid(instances[1].url))
             instances[1].sidecar.kill()
-            replacement = await deployment.start(f"{roles[1]}2", model, "")
+            replacement = await deployment.start(f"{roles[1]}{len(roles)}", model, "")
             await ready([replacement.url])
 
         def train():
