@@ -114,11 +114,8 @@ async def _draft_order(
     has_source = bool(request.checkpoint or request.handle)
     digest = await _examine_all(backend, request.checkpoint, monitors) if has_source else ""
     previous = backend.weights.get(model)
-    if previous and previous.version == version and digest and previous.digest not in ("", digest):
-        why = "instances with one version share their KV"
-        raise InvalidRequestError(f"version: {version!r} already names other weights", why=why, hint="Choose a new one.")
     serving = {each.weight_name for each in monitors if previous is None or previous.allows(each.weight_name)}
-    return WeightOrder(
+    order = WeightOrder(
         model,
         version,
         backend.weights.draw_stamp(model),
@@ -132,6 +129,13 @@ async def _draft_order(
         is_done=not has_source and (previous is None or previous.is_done),
         fallback=choose_fallback(model, previous, {each.weight_name for each in monitors}) if has_source else None,
     )
+    has_changed = previous and previous.version == version and digest and previous.digest not in ("", digest)
+    if has_changed or backend.weights.has_named_others(order):
+        why = "instances and stores share the KV of one version"
+        raise InvalidRequestError(f"version: {version!r} already names other weights", why=why, hint="Choose a new one.")
+    if previous and previous.version != version and any(each.weight_name == previous.version for each in monitors):
+        backend.weights.retire(previous)
+    return order
 
 
 def _read_version(name: str, monitors: Sequence[ProxyMonitor]) -> str:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvferry.clock import Clock
+from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.wanted_weights import PATH, Copy, Query, Reply
 from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
@@ -31,6 +32,8 @@ from kvferry.router.shared.state import DAY, SharedState
 _ORDER_SECONDS = 3650 * DAY  # Every shared entry needs an expiry.
 _MAX_MODELS = 1024
 _MAX_FAILURES = 4096
+_MAX_RETIRED = 16384
+_RETIRED_SECONDS = 30 * DAY
 _COPY_SECONDS = 5.0
 _EXAMINE_SECONDS = 300.0  # That reads a little of each tensor, perhaps from a cold network file system.
 
@@ -66,6 +69,7 @@ class WeightOrders:
         self._changed_at: dict[str, float] = {}
         self._orders = shared.add_topic(f"{engine}-weights", WeightOrder, _ORDER_SECONDS, _MAX_MODELS)
         self._failures = shared.add_topic(f"{engine}-weight-failures", _Failure, DAY, _MAX_FAILURES)
+        self._retired = shared.add_topic(f"{engine}-retired-weights", str, _RETIRED_SECONDS, _MAX_RETIRED)
         self._orders.on_receive = self._follow_other_router
 
     def get(self, model: str) -> WeightOrder | None:
@@ -87,6 +91,16 @@ class WeightOrders:
     def list_tags(self) -> set[str]:
         """Return the tags of all instances, including those that have left only recently."""
         return {each.client.tag for each in self._monitors.values()}
+
+    def retire(self, order: WeightOrder) -> None:
+        """Remember which weights an order's version named, because stores keep their KV under that name."""
+        if order.source:
+            self._retired.put(hash_values(order.model, order.version), hash_values(order.source))
+
+    def has_named_others(self, order: WeightOrder) -> bool:
+        """Return whether an earlier order has given this version's name to weights from another source."""
+        earlier = self._retired.get(hash_values(order.model, order.version))
+        return bool(order.source) and earlier not in (None, hash_values(order.source))
 
     def draw_stamp(self, model: str) -> int:
         """Return the stamp of a new order."""

@@ -69,6 +69,11 @@ class WeightOrder(Struct, frozen=True):
     def is_replayable(self) -> bool:
         return bool(self.checkpoint or self.handle)
 
+    @property
+    def source(self) -> str:
+        """What tells these weights from others of the same name, or "" if the trainer loads them itself."""
+        return self.digest or self.checkpoint or self.handle
+
     def allows(self, loaded: str) -> bool:
         """Return whether an instance may serve with the weights ``loaded``, which is empty if they are unknown."""
         return self.version in ("", loaded) or (not self.is_done and loaded in self.tolerated)

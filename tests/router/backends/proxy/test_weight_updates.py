@@ -179,6 +179,17 @@ async def test_silent_instance_holds_up_no_other_and_is_resumed_when_it_returns(
     await fleet.wait_for(1)
 
 
+async def test_name_of_an_earlier_version_is_accepted_only_for_its_own_weights(fleet):
+    await fleet.start()
+    await fleet.update(1)
+    await fleet.update(2)
+    for source in ({"checkpoint": fleet.save(3)}, {"handle": "published again"}):
+        reused = await fleet.call(version="step-1", **source)
+        assert "already names other weights" in reused.json()["message"]
+    assert (await fleet.update(1)).status_code == 200
+    assert await fleet.generate(2) == {1}
+
+
 async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
     await fleet.start()
     await fleet.update(1)
