@@ -47,7 +47,7 @@ async def run_session(router, key_file, command):
 
 
 def publish_from_trainer(router, checkpoint):
-    [code] = read_blocks(PAGE, "python")
+    _, code = read_blocks(PAGE, "python")
     names = {"httpx": httpx, "router": str(router.http.base_url).rstrip("/"), "admin_key": ADMIN_KEY, "step": 300}
     with kvferry.Client() as trainer:
         exec(code, names | {"trainer": trainer, "model": AutoModelForCausalLM.from_pretrained(checkpoint)})  # noqa: S102
@@ -90,6 +90,10 @@ async def test_handoffs_work_after_each_weight_update_procedure_in_the_guide(tmp
         status, lines = await run_session(router, key_file, update.replace("/models", str(tmp_path)))
         assert status == 1
         assert "it is not a directory" in lines[-1]
+        wider = tiny_llama(tmp_path / "wider", 1, head_dim=64)
+        status, lines = await run_session(router, key_file, f"kvferry weights wider --checkpoint {wider}")
+        assert status == 1
+        assert "has the shape" in lines[-1]
         reloaded = tiny_llama(tmp_path / "step-200", 1, head_dim=32)
         status, lines = await run_session(router, key_file, update.replace("/models", str(tmp_path)))
         assert (status, lines[-1]) == (0, updated.splitlines()[-1])

@@ -119,7 +119,7 @@ def start_adapter_receipts(server: ApiServer) -> None:
 def start_wanted_weights(server: ApiServer) -> None:
     from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 
-    server.stack = WantedWeightsMiddleware(server.stack)
+    server.stack = WantedWeightsMiddleware(server.stack, server.manager.config_value("model_path"))
 
 
 def start_liveness(server: ApiServer) -> None:

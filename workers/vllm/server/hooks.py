@@ -52,7 +52,7 @@ def start_adapter_receipts(context: ServerContext) -> None:
 
 
 def start_wanted_weights(context: ServerContext) -> None:
-    context.app = WantedWeightsMiddleware(context.app)
+    context.app = WantedWeightsMiddleware(context.app, context.engine_client.vllm_config.model_config.model)
 
 
 def start_batch_size(context: ServerContext) -> None:
