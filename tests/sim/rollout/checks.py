@@ -148,7 +148,10 @@ def list_held(world):
         if not (instance.is_dead or instance.is_frozen):
             held[f"requests on {instance.name}"] = instance.scheduler.jobs
             # If a response is lost, the router may not know the name of its KV, which then expires.
-            held[f"KV on {instance.name}"] = instance.scheduler.kept and (world.plan.is_discovered or instance.troubled_at < 0)
+            # A pause can delay the response of an abandoned prefill until the router has stopped waiting for it.
+            is_delayed = instance.pauses and instance.scheduler.unnamed.issuperset(instance.scheduler.kept)
+            may_be_lost = not world.plan.is_discovered and (instance.troubled_at > 0 or is_delayed)
+            held[f"KV on {instance.name}"] = instance.scheduler.kept and not may_be_lost
         held[f"connections to {instance.name}"] = any(each.history for each in instance.connections)
     for number, router in enumerate(world.routers):
         registry = router.cluster.registry

@@ -101,6 +101,7 @@ class Scheduler:
     Attributes:
         kept: The KV that waits for a receiver, by the name of its hand-off.
         declined: The hand-offs that will not take place.
+        unnamed: Those whose name a router can learn only from the prefill's response.
         images: Those that API servers have sent.
         slowdown: How many times their usual time its steps take.
         meter: Its decode steps.
@@ -114,6 +115,7 @@ class Scheduler:
         self.rooms = {}  # The plug-in's, by rank.
         self.kept = {}
         self.declined = set()
+        self.unnamed = set()
         self.images = set()
         self.num_steps = 0
         self.num_hangs = 0

@@ -96,7 +96,10 @@ class VllmServer(Server):
             job.results.put_nowait(None)
 
     async def _prefill(self, job):
-        name = job.connection.body["kv_transfer_params"].get("transfer_id") or self._world.draw_name()
+        given_name = job.connection.body["kv_transfer_params"].get("transfer_id")
+        name = given_name or self._world.draw_name()
+        if not given_name:
+            self._scheduler.unnamed.add(name)
         kv = await self._scheduler.prefill(job)
         if not (name in self._scheduler.declined or self._instance.num_sidecar_losses):
             self._scheduler.kept[name] = kv
