@@ -327,7 +327,8 @@ def test_previous_version_serves_again_after_a_failed_load(rig, source, tmp_path
     broken = save_broken(create_update(rig)["model_path"], tmp_path)
     with kvferry.Client() as trainer:
         handle = trainer.publish_weights("broken", load_file(f"{broken}/model.safetensors"))
-        with pytest.raises(AssertionError, match="the update has failed on"):
+        # The instances examine a checkpoint before they load it.
+        with pytest.raises(AssertionError, match="the update has failed on" if source == "handle" else "cannot be loaded"):
             verify.call(rig.router.url, "UpdateWeights", version="broken", **{source: handle if source == "handle" else broken})
     wait_for_version(rig.router.url, version, 3)
     check_serves(rig, version)

@@ -24,11 +24,10 @@ from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving, red
 from kvferry.workers.sglang.constants import MEMORY_RELEASED
 from kvferry.workers.sglang.server_flags import ServerFlag
 
-# These need an idle scheduler, or would make a hand-off mix the KV of two weight versions.
-_EXCLUSIVE_CALLS = (
-    io_struct.FlushCacheReqInput,
+_IDLE_CALLS = (io_struct.FlushCacheReqInput, io_struct.ReleaseMemoryOccupationReqInput)
+# Without a pause, the API server sends these once its requests have ended. The hand-off of an aborted one may still be here.
+_UPDATE_CALLS = (
     io_struct.PluginWeightUpdateReqInput,
-    io_struct.ReleaseMemoryOccupationReqInput,
     io_struct.UpdateWeightFromDiskReqInput,
     io_struct.UpdateWeightsFromDistributedReqInput,
     io_struct.UpdateWeightsFromIPCReqInput,
@@ -51,7 +50,8 @@ def install(queue: Any, *, is_prefill: bool) -> None:
 
     def process(original: Callable[[Any], None], /, recv_req: Any) -> None:
         is_paused = can_conclude and scheduler.pause_state.paused
-        if is_paused and isinstance(recv_req, _EXCLUSIVE_CALLS):
+        is_update = can_conclude and isinstance(recv_req, _UPDATE_CALLS)
+        if is_update or (is_paused and isinstance(recv_req, _IDLE_CALLS)):
             side.give_way()
             _wait_for_copies(scheduler, side.is_receiving)
         original(recv_req)
@@ -99,13 +99,8 @@ class _Decode:
         self._scheduler = queue.scheduler
 
     def give_way(self) -> None:
-        for request in list(self._queue.retracted_queue):  # Its KV is in host memory, because the device's has run out.
-            if request.resumable_by_rebootstrap:
-                discard_kv_cache_backup(request, self._scheduler.tree_cache)
-                self._queue.hold_rebootstrap(request)
-        for entry in self._list_entries():
-            if entry.is_rebootstrap and getattr(entry.kv_receiver, "needs_recompute", False):
-                self._hold_again(entry)
+        if self._scheduler.pause_state.paused:
+            self._hold_begun_requests()
         entries = self._list_entries()
         _interrupt(entry.kv_receiver for entry in entries)
         self._conclude(entries)
@@ -120,6 +115,16 @@ class _Decode:
 
     def _list_entries(self) -> list[Any]:
         return [*self._queue.queue.items(), *self._transfers.queue.items()]
+
+    def _hold_begun_requests(self) -> None:
+        """Make the requests that have output wait for the resume, without KV."""
+        for request in list(self._queue.retracted_queue):  # Its KV is in host memory, because the device's has run out.
+            if request.resumable_by_rebootstrap:
+                discard_kv_cache_backup(request, self._scheduler.tree_cache)
+                self._queue.hold_rebootstrap(request)
+        for entry in self._list_entries():
+            if entry.is_rebootstrap and getattr(entry.kv_receiver, "needs_recompute", False):
+                self._hold_again(entry)
 
     def _hold_again(self, entry: Any) -> None:
         """Stop receiving the KV that is recomputed for a request since an earlier pause."""
