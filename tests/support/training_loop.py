@@ -94,7 +94,7 @@ def roll_out(url, prompt, num_tokens=12, *, stream=False, **fields):
     body = {"model": "tiny", "prompt": prompt, "max_tokens": num_tokens, "temperature": 0, "ignore_eos": True, "stream": stream}
     response = _http.post(f"{url}/v1/completions", json=body | {"return_token_ids": True} | fields)
     assert response.status_code == 200, response.text
-    lines = [line.removeprefix("data: ") for line in response.text.splitlines() if line.startswith("data: {")]
+    lines = [line.removeprefix("data: ") for line in response.text.split("\n") if line.startswith("data: {")]
     rollout = Rollout(prompt)
     for event in map(json.loads, lines if stream else [response.text]):
         assert "error" not in event, event
