@@ -62,8 +62,8 @@ class DirectoryServiceStub(object):
                 _registered_method=True)
         self.LocateInTurn = channel.stream_stream(
                 '/kvferry.v1.DirectoryService/LocateInTurn',
-                request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
+                request_serializer=kvferry_dot_proto_dot_directory__pb2.LocateInTurnRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateInTurnResponse.FromString,
                 _registered_method=True)
         self.LocateEach = channel.unary_unary(
                 '/kvferry.v1.DirectoryService/LocateEach',
@@ -155,8 +155,8 @@ def add_DirectoryServiceServicer_to_server(servicer, server):
             ),
             'LocateInTurn': grpc.stream_stream_rpc_method_handler(
                     servicer.LocateInTurn,
-                    request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateResponse.SerializeToString,
+                    request_deserializer=kvferry_dot_proto_dot_directory__pb2.LocateInTurnRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_directory__pb2.LocateInTurnResponse.SerializeToString,
             ),
             'LocateEach': grpc.unary_unary_rpc_method_handler(
                     servicer.LocateEach,
@@ -325,8 +325,8 @@ class DirectoryService(object):
             request_iterator,
             target,
             '/kvferry.v1.DirectoryService/LocateInTurn',
-            kvferry_dot_proto_dot_directory__pb2.LocateRequest.SerializeToString,
-            kvferry_dot_proto_dot_directory__pb2.LocateResponse.FromString,
+            kvferry_dot_proto_dot_directory__pb2.LocateInTurnRequest.SerializeToString,
+            kvferry_dot_proto_dot_directory__pb2.LocateInTurnResponse.FromString,
             options,
             channel_credentials,
             insecure,

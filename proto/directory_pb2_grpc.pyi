@@ -43,7 +43,7 @@ class DirectoryServiceStub:
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
     """Return the nodes that cache a prefix of a key chain."""
-    LocateInTurn: _grpc.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]
+    LocateInTurn: _grpc.StreamStreamMultiCallable[_directory_pb2.LocateInTurnRequest, _directory_pb2.LocateInTurnResponse]
     """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
     LocateEach: _grpc.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
@@ -63,7 +63,7 @@ class DirectoryServiceAsyncStub(DirectoryServiceStub):
     """Report the blocks that a node has cached and evicted since its last report. Returns a digest of its whole inventory."""
     Locate: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
     """Return the nodes that cache a prefix of a key chain."""
-    LocateInTurn: _aio.StreamStreamMultiCallable[_directory_pb2.LocateRequest, _directory_pb2.LocateResponse]  # type: ignore[assignment]
+    LocateInTurn: _aio.StreamStreamMultiCallable[_directory_pb2.LocateInTurnRequest, _directory_pb2.LocateInTurnResponse]  # type: ignore[assignment]
     """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
     LocateEach: _aio.UnaryUnaryMultiCallable[_directory_pb2.LocateEachRequest, _directory_pb2.LocateEachResponse]  # type: ignore[assignment]
     """Return the nodes that cache any of 1 to 256 unrelated keys."""
@@ -114,9 +114,9 @@ class DirectoryServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def LocateInTurn(
         self,
-        request_iterator: _MaybeAsyncIterator[_directory_pb2.LocateRequest],
+        request_iterator: _MaybeAsyncIterator[_directory_pb2.LocateInTurnRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_directory_pb2.LocateResponse], _abc.AsyncIterator[_directory_pb2.LocateResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_directory_pb2.LocateInTurnResponse], _abc.AsyncIterator[_directory_pb2.LocateInTurnResponse]]:
         """Answer each request as Locate does, in order. A sidecar keeps this stream open, which saves the setup of each call."""
 
     @_abc_1.abstractmethod

@@ -298,3 +298,6 @@ ANNOUNCE = derive(
 NODES = derive(directory_pb2.ListNodesResponse, tuple[NodeInfo, ...], nodes=_read_nodes)
 REPORT_INVENTORY = derive(directory_pb2.ReportInventoryRequest, InventoryReport, stored=read_keys, removed=read_keys)
 LOCATE = Wire(directory_pb2.LocateRequest, _write_locate, _read_locate)
+LOCATE_IN_TURN: Wire[Sequence[BlockKey]] = Wire(
+    directory_pb2.LocateInTurnRequest, lambda keys: directory_pb2.LocateInTurnRequest(keys=keys), lambda m: read_keys(m.keys)
+)
