@@ -113,3 +113,8 @@ class FakeEngine:
         if self.failure is not None:
             raise self.failure
         return self.handoff
+
+
+def make_ticket(name):
+    grant = Grant(GRANT.grant, GRANT.epoch, name, (0,), tokens=LAYOUT.block_tokens, cached_tokens=0)
+    return Ticket(grant, TICKET.target, TICKET.endpoint, LAYOUT, TICKET.fingerprint)

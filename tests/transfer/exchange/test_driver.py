@@ -8,8 +8,7 @@ import pytest
 from kvferry.errors import PeerUnavailableError
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.driver import Exchange
-from tests.fakes.transfer_engine import LAYOUT, REPORT, TICKET
-from tests.transfer.exchange.test_offers import make_ticket
+from tests.fakes.transfer_engine import LAYOUT, REPORT, TICKET, make_ticket
 
 
 class Sidecar:

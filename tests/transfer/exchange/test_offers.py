@@ -3,7 +3,6 @@
 import pytest
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.handoff import Grant, Ticket
 from kvferry.kvstore.daemon.rpc.connector import Outcomes
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.actions import Finish, Send, Watch
@@ -13,12 +12,7 @@ from kvferry.transfer.exchange.serving.completion import find_share
 from kvferry.transfer.exchange.turns import Turns
 from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.types import DevicePath
-from tests.fakes.transfer_engine import GRANT, LAYOUT, REPORT, TICKET
-
-
-def make_ticket(name):
-    grant = Grant(GRANT.grant, GRANT.epoch, name, (0,), tokens=LAYOUT.block_tokens, cached_tokens=0)
-    return Ticket(grant, TICKET.target, TICKET.endpoint, LAYOUT, TICKET.fingerprint)
+from tests.fakes.transfer_engine import LAYOUT, REPORT, TICKET, make_ticket
 
 
 def open_table(key, **terms):
