@@ -117,7 +117,7 @@ class PartClient(Client):
     def discard(self, names: Sequence[str], first: int) -> None:
         """Start deleting a prefix's blocks from index ``first`` on, in every tier. That waits for their readers."""
         store, space = self._get_store()
-        Job(self._jobs, "discard_blocks", partial(store.discard, space.hash_names(names), first), MAX_DISCARD_SECONDS)
+        _ = Job(self._jobs, "discard_blocks", partial(store.discard, space.hash_names(names), first), MAX_DISCARD_SECONDS)
 
     def _list_salts(self) -> list[str]:
         version, salts = self._salts
