@@ -48,8 +48,8 @@ def test_sidecar_with_a_valid_certificate_is_accepted(target, path):
 
 async def test_data_port_shared_by_several_kv_pools_routes_a_tls_connection_to_the_requested_pool(target):
     nodes = [
-        SimpleNamespace(address=address("primary"), generation_or_none=None),
-        SimpleNamespace(address=target.address, generation_or_none=target),
+        SimpleNamespace(address=address("primary"), state=SimpleNamespace(generation_or_none=None)),
+        SimpleNamespace(address=target.address, state=SimpleNamespace(generation_or_none=target)),
     ]
     with contextlib.closing(DataPort("127.0.0.1:0", "")) as port:
         accepting = asyncio.create_task(port.run(lambda: nodes))
