@@ -13,7 +13,7 @@ from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.control import Acquire
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.tiers.restorer import Named
+from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.node import ShardFormat
 
 __all__ = ["Chains", "Named", "NamedChains"]

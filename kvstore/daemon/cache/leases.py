@@ -28,8 +28,9 @@ from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Named, Restorer
+from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.value_heads import VALUES_MODEL, Header, read_header
 from kvferry.types import BlockId, OwnerId, decode_owner, is_probe, request_of

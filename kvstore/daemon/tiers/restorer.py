@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
@@ -23,6 +23,7 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.types import OwnerId, request_of
 
 if TYPE_CHECKING:
@@ -34,17 +35,6 @@ _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024
 _RETRY_SECONDS = 0.02
 _LEASE_SECONDS = RESTORE_SECONDS + 1.0
-
-
-class Named(NamedTuple):
-    """The inputs for computing block keys when a client identifies blocks by strings instead of token IDs.
-
-    ``names`` has one string for each leading block of the request, and ``salts`` one for each rank. A rank's key for a block is a
-    hash of the block's name and the rank's salt.
-    """
-
-    names: Sequence[str]
-    salts: Sequence[str]
 
 
 class Source(Protocol):
