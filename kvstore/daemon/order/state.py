@@ -10,7 +10,8 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from itertools import count
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Protocol
 
 from kvferry.clock import Clock
 from kvferry.common import logs
@@ -21,17 +22,52 @@ from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.kvstore.order.watermarks import Watermark, Watermarks
-
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.order.exchange import Exchange
-    from kvferry.kvstore.daemon.order.gate import Gate
-    from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.node import NodeInfo
 
 audit = logging.getLogger("kvferry.audit")
 
 _LOG_CAPACITY = 1 << 19  # The number of entries in the log of puts, and in that of deletes. A full log takes 24 MiB.
 _MAX_DISK_FORMATS = 1024
 _WATERMARKS_PER_LOG = 8
+
+
+class OrderStorage(Protocol):
+    """The interface for saving the record of puts, deletes and erases across restarts. ``storage.Storage`` implements it."""
+
+    started_at: float
+
+    @property
+    def is_complete(self) -> bool: ...
+    @property
+    def may_have_to_save(self) -> bool: ...
+    async def wait_until_loaded(self) -> None: ...
+    async def reopen(self, directories: Sequence[Path]) -> None: ...
+    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None: ...
+    def hurry(self) -> None: ...
+    async def save(self) -> str: ...
+
+
+class OrderExchange(Protocol):
+    """The interface through which a sidecar catches up on the puts, deletes and erases made on other sidecars.
+
+    See its implementation, ``exchange.Exchange``, for what each method does.
+    """
+
+    @property
+    def was_frozen(self) -> bool: ...
+    async def wait_until_current(self, *, for_values: bool) -> None: ...
+    async def prepare_source(self, info: NodeInfo) -> bool: ...
+
+
+class OrderedPool(Protocol):
+    """Lets the sidecar ask a pool whether its disk may still hold data that a client has overwritten or deleted.
+
+    See the implementation, ``gate.Gate``, for the meaning of each member.
+    """
+
+    @property
+    def open_format(self) -> str: ...
+    def may_have(self, head: BlockKey) -> bool: ...
 
 
 class Order:
@@ -84,11 +120,11 @@ class Order:
         self.disk_gaps: dict[str, DiskGaps] = {}
         self.issued_by: dict[Scope, float] = {}
         self.erased_at: dict[Scope, float] = {}
-        self.pools: list[Gate] = []
+        self.pools: list[OrderedPool] = []
         self.on_floor: list[Callable[[], None]] = []
         self.reporters: list[Callable[[Floor], TierErasure]] = []
-        self.storage: Storage | None = None
-        self.exchange: Exchange | None = None
+        self.storage: OrderStorage | None = None
+        self.exchange: OrderExchange | None = None
         self.origins = count(FROM_EARLIER_RUN + 1)
         self._watchers: list[asyncio.Event] = []
         self._watermark_reasons: tuple[int, ...] = ()
@@ -149,7 +185,7 @@ class Order:
             self.log_id = self.log_id or stamp
             self.last_recorded = stamp
         if self.storage is not None:
-            self.storage.recent.add(changes, is_delete=log is self.deletes)
+            self.storage.write_recent(changes, is_delete=log is self.deletes)
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:

@@ -102,7 +102,6 @@ class RecentChanges:
                 self._slots[parity] = int(used[-1]) + 2
 
     def add(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
-        """Write puts or deletes to the file at once. Each has the key of the value's first block, and a timestamp."""
         records = [files.encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
         while records:
             slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
@@ -221,6 +220,13 @@ class Storage:
             copy.urgent.set()
             copy.changed.set()
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
+
+    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
+        """Log a client's puts or deletes to a file at once, so that the old values stay invalid if the sidecar crashes.
+
+        Each change has the key of the value's first block, and the operation's timestamp.
+        """
+        self.recent.add(changes, is_delete=is_delete)
 
     def hurry(self) -> None:
         """Start writing the latest records of puts, deletes and erases to disk now, instead of waiting to batch them."""
