@@ -16,6 +16,7 @@ from unittest import mock
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.erasing import service
 from kvferry.kvstore.daemon.order import state, storage
+from kvferry.kvstore.order.changes import ChangeLog, find_latest
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress
@@ -35,6 +36,11 @@ def load_release(directory):
     released.extract(directory, "97bb76ba", "kvstore/daemon/order")
     folder = directory / "kvstore/daemon/order"
     return {name: runpy.run_path(str(folder / file))[name] for name, file in (("Order", "state.py"), ("Exchange", "exchange.py"))}
+
+
+def _find_each(log, heads):
+    """The release's code calls this method of today's logs."""
+    return find_latest([log], heads)
 
 
 class _SavedState(storage.SavedState):
@@ -193,4 +199,5 @@ class Fleet:
             stack.enter_context(mock.patch.object(rpc, "connect", self.net.connect))
             stack.enter_context(mock.patch.object(storage, "time", self.clocks))
             stack.enter_context(mock.patch.object(storage, "SavedState", _SavedState))
+            stack.enter_context(mock.patch.object(ChangeLog, "find_each", _find_each, create=True))
             yield
