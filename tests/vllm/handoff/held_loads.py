@@ -40,7 +40,8 @@ NUM_CACHED = 32
 class EngineCore:
     """A scheduler whose steps compute nothing. ``used`` collects the blocks of all requests that it has run."""
 
-    collective_rpc = resume_scheduler = add_lora = print  # The connector finds this object on the stack, and wraps these.
+    # The connector finds this object on the stack, and wraps these.
+    collective_rpc = resume_scheduler = reset_prefix_cache = add_lora = print
 
     def __init__(self, engine, case):
         self.vllm_config = engine
