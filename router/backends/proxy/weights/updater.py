@@ -266,7 +266,8 @@ class WeightUpdater:
         running = {each.client.tag for each in monitors if not self._registry.is_engine_paused(each.client.name)}
         paused = [each for each in monitors if each.client.tag not in running and not self._must_stay_paused(order, each)]
         due = [each for each in paused if each.client.tag in order.held or not (order.is_done or each.client.name in resumed)]
-        self._release(order, running)
+        if order.is_done:  # A hung engine may not have run its pause yet. It runs a resume after that.
+            due += [each for each in monitors if each.client.tag in order.held & running]
         errors = await _run_each(due, partial(self._resume, order))
         for monitor in monitors:
             name = monitor.client.name
