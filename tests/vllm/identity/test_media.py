@@ -12,13 +12,13 @@ from PIL import Image
 
 from tests.support import released
 from tests.support.daemons import Daemon, directory_server
-from tests.vllm.store.test_stored_models import start, wait_until_listed
 from tests.vllm.support.deployment import Deployment, Instance, hits
 from tests.vllm.support.engines import POOL_BYTES
 from tests.vllm.support.fleet import edited_copy, make_prompts
 from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.models import tiny_blip2
 from tests.vllm.support.servers import minimal_config, ready, serving
+from tests.vllm.support.stores import start, wait_until_listed
 
 pytestmark = [
     pytest.mark.slow,

@@ -20,8 +20,7 @@ from tests.vllm.support.deployment import AS_ON_GPU, Deployment, hits
 from tests.vllm.support.fleet import expected_tokens, make_adapter, make_prompts
 from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.models import CACHING_MAMBA, MAMBA, gemma, llama, tiny_blip2, tiny_chunked, tiny_hybrid
-from tests.vllm.support.servers import ready
-from tests.vllm.support.verifying import verify_fleet
+from tests.vllm.support.stores import start, wait_until_listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
@@ -39,27 +38,6 @@ async def deployment(tmp_path_factory):
         if not healthy_fleets.IS_ON:  # Otherwise the router serves the directory.
             started.directory = await stack.enter_async_context(directory_server(folder / "directory.sock", knows_blocks=True))
         yield started
-
-
-async def start(deployment, model, **flags):
-    instances = [await deployment.start(name, model, each) for name, each in flags.items()]
-    await ready([instance.url for instance in instances])
-    urls = [instance.url for instance in instances]
-    await verify_fleet(urls, urls, directory=deployment.target, has_stores=True)
-    for instance in instances:
-        await instance.sidecar.ready(deployment.directory)
-    return instances
-
-
-async def wait_until_listed(instance):
-    """Wait until the store holds nothing for a request, and the directory has had time to learn its blocks."""
-
-    async def is_idle():
-        return not (await instance.store_status()).holdings
-
-    await instance.wait_until_free()
-    await eventually(is_idle, "all blocks are sealed", 30)
-    await asyncio.sleep(3)
 
 
 @pytest.mark.parametrize(
