@@ -1,5 +1,6 @@
 """Listings, searches and evictions in a large store work in short pieces, and leave unrelated blocks alone."""
 
+import gc
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
@@ -49,11 +50,13 @@ def count_calls(coroutine):
     try:
         while True:
             counts.append(0)
+            gc.disable()  # A collection would add the calls of other tests' finalizers.
             sys.setprofile(count)
             try:
                 coroutine.send(None)
             finally:
                 sys.setprofile(None)
+                gc.enable()
     except StopIteration as end:
         return end.value, counts
 
@@ -95,7 +98,7 @@ def test_prefixes_on_disk_that_share_blocks_get_their_exact_lengths():
 
 def test_search_by_key_and_search_for_tails_do_not_visit_other_prefixes():
     totals = []
-    for length in (10, 1000):
+    for length in (10, 10, 1000):  # The first round fills Python's caches.
         pool = BlockPool(4096)
         for conversation, keys in enumerate((make_chain(1, length), make_chain(2, length), make_chain(3, 4))):
             tail = mark_tail(make_chain(10 + conversation, 1)[0])
@@ -106,7 +109,7 @@ def test_search_by_key_and_search_for_tails_do_not_visit_other_prefixes():
         tails, tail_counts = count_calls(Catalog(pool, None).find_tails(keys[:1]))
         assert tails == [tail]
         totals.append((sum(search_counts), sum(tail_counts)))
-    assert totals[0] == totals[1]
+    assert totals[1] == totals[2]
 
 
 @pytest.mark.parametrize(("order", "first"), [("recent", 999), ("size", 500)])
