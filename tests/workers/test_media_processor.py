@@ -39,6 +39,8 @@ def test_digest_covers_remote_code_as_it_was_imported(tmp_path, monkeypatch):
         (directory / "processing.py").write_text("from .scaling import SCALE\nclass Processor: pass\n")
         return remote_code.get_class_from_dynamic_module("processing.Processor", str(directory))()
 
-    first, copy, other = load("first", 1), load("copy", 1), load("other", 2)
+    first = load("first", 1)
+    copy = load("copy", 1)
+    other = load("other", 2)
     (tmp_path / "first/scaling.py").write_text("SCALE = 2\n")
     assert hash_processor(first) == hash_processor(copy) != hash_processor(other)

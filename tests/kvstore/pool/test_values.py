@@ -116,7 +116,8 @@ def test_native_and_python_pools_find_and_retain_the_same_values(run_seed):
 @needs_core
 def test_native_core_leaves_stale_values_restores_and_new_puts_to_the_sidecar():
     pool = Pool()
-    head, absent = b"h" * 16, b"a" * 16
+    head = b"h" * 16
+    absent = b"a" * 16
     pool.put(head, BLOCK, bytes(16), stamp=5)
 
     def read_sizes(message, **options):
@@ -176,7 +177,8 @@ def test_native_core_accepts_only_requests_that_the_codec_accepts(run_seed, is_p
 @pytest.mark.parametrize("is_native", [True, False])
 def test_value_is_whole_only_with_all_blocks_of_its_own_put(is_native):
     pool = Pool(is_native=is_native)
-    head, absent = b"h" * 16, b"a" * 16
+    head = b"h" * 16
+    absent = b"a" * 16
     keys = pool.put(head, 4 * BLOCK, b"1" * 16)
     assert pool.find([absent, head]).sizes == [MISSING, 4 * BLOCK]
     for nbytes, nonce in ((4 * BLOCK, b"2" * 16), (5 * BLOCK, b"1" * 16), (2**64 - 1, b"1" * 16)):

@@ -243,7 +243,8 @@ def test_abort_ends_a_handoff_during_a_pause(rig, mode):
 
 def test_stream_continues_if_its_decode_instance_is_updated_twice_before_its_prefill_instance(rig):
     old = update_directly(rig)["weight_version"]
-    skipped, update = create_update(rig), create_update(rig)
+    skipped = create_update(rig)
+    update = create_update(rig)
     with ThreadPoolExecutor(1) as pool:
         with decoding(rig, pool, stream=True) as rollout:
             call_each(rig.decodes, "/pause_generation", mode="retract")

@@ -167,7 +167,8 @@ class _BlockingSocket:
             self._loop.block(register)
         if not self._received and not self._is_lost:
             raise BlockingIOError
-        received, self._received = self._received, b""
+        received = self._received
+        self._received = b""
         return received
 
     def shutdown(self, _):
@@ -406,7 +407,8 @@ class Machine:
         channel = framed.FramedChannel()
         ours = _Pipe(self.net, current(), channel)
         theirs = _Pipe(self.net, process, serve())
-        ours.other, theirs.other = theirs, ours
+        ours.other = theirs
+        theirs.other = ours
         return channel
 
     def _open_blocking(self, path):
@@ -416,7 +418,8 @@ class Machine:
         connection = _BlockingSocket(self._loop)
         ours = _Pipe(self.net, current(), connection)
         theirs = _Pipe(self.net, process, serve())
-        ours.other, theirs.other = theirs, ours
+        ours.other = theirs
+        theirs.other = ours
         return connection
 
     async def _create_server(self, services, *_, **__):

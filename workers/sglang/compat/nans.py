@@ -1,7 +1,7 @@
 """Keeps the KV of a request that has computed NaN from later requests.
 
 The request adds nothing more to the radix cache. What the cache already has of it may be shared, and is given up only if a rank
-finds NaN or infinity in it. A client that provokes NaN thus costs nobody else a cache hit.
+finds NaN or infinity in it. A client that provokes NaN thus costs other clients no cache hit.
 
 A prefill cannot start again once its first pages have left. If a cache hit was the cause, it therefore fails with an error on
 which routers retry. Any other request goes on as it would without kvferry.

@@ -229,7 +229,8 @@ async def test_bad_blocks_leave_all_stores_after_their_readers_and_can_be_stored
     tokens = range(4 * SIZE)
     await source.compute(tokens, [[1, 2, 3, 4]], prefill_seconds=0.3)
     await eventually(lambda: engine.load(tokens, [[1, 2, 3, 4]]), "a hit", 60)
-    finder, reader = make_request(tokens), make_request(tokens)
+    finder = make_request(tokens)
+    reader = make_request(tokens)
     for request in (finder, reader):
         assert await engine.add(request, SIZE) == 3 * SIZE
     assert await engine.read(finder, 3 * SIZE, [[1, 2, 3, 4]])
