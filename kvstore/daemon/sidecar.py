@@ -268,9 +268,7 @@ class Sidecar:
                     await self._ordering.storage.wait_until_loaded()
                 arena = memory.arena.array
                 opening = partial(open_tiers, config, arena, stack, disk_dirs=spec.disk_dirs, hung=hung, floors=self._bucket)
-                kind = partial(
-                    kind, open_tiers=lambda pool: opening(state=pool.state, gate=pool.gate, clock=pool.clock, costs=pool.costs)
-                )
+                kind = partial(kind, open_tiers=lambda pool: opening(state=pool.state, gate=pool.gate, costs=pool.costs))
             node: BasePool = kind(
                 NodeAddress(NodeId(config.node), self._incarnation),
                 DataEndpoint(host=self._host, unix=str(sockets.data), tcp=self._data_port.advertised),
@@ -297,7 +295,7 @@ class Sidecar:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if purpose.caches_kv:
-                pool.loops.append(FreeMemory(node.state, self._order, node.clock, node.leftovers).run)
+                pool.loops.append(FreeMemory(node.state, self._order, node.leftovers).run)
             if memory.growth is not None:
                 memory.growth.is_attached = lambda: node.state.session_or_none is not None
                 memory.growth.on_change = self._announce

@@ -18,7 +18,6 @@ import numpy as np
 
 from kvferry._released.shards.chains import Chains, Named, NamedChains
 from kvferry._released.shards.ranks import Rank, Ranks
-from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
 from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, fill
@@ -48,12 +47,9 @@ class ShardSource:
     Use it only on the event loop.
     """
 
-    def __init__(
-        self, *, state: PoolState, order: Order, clock: Clock, disk: DiskTier | None, objects: ObjectTier | None
-    ) -> None:
+    def __init__(self, *, state: PoolState, order: Order, disk: DiskTier | None, objects: ObjectTier | None) -> None:
         self._state = state
         self._floors = order.floors
-        self._clock = clock
         self._directories = disk.directories if disk else ()
         self._objects = objects
         self._ranks: Ranks | None = None
@@ -97,7 +93,7 @@ class ShardSource:
             owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
             arena = self._state.generation.arena
             objects = self._objects if min_blocks else None
-            started = self._clock.now()
+            started = self._state.clock.now()
             reader = _Reader(ranks, chains, len(keys), objects, started, has_disks=has_disks)
             try:
                 restored = await fill(store, arena, owner, keys, stored, reader.read, namespace=request.namespace)

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
-from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire
 from kvferry.errors import OverloadedError, PeerUnavailableError, Where
@@ -29,7 +28,6 @@ class Deleter:
     """Decides when a deletion is complete and durable. Event loop only."""
 
     state: PoolState
-    clock: Clock
     gate: Gate
     disk: DiskTier | None
     deletions: Deletions = field(default_factory=Deletions)
@@ -92,7 +90,7 @@ class Deleter:
         store = self.state.last_generation.store
         disk = self.disk
         unreadable = keys if is_repeated else ()
-        self.deletions.begin(unreadable, self.clock.now())
+        self.deletions.begin(unreadable, self.state.clock.now())
         try:
             num_on_disk_alone = await disk.delete(keys) if disk else 0
             num_in_memory = store.evict(keys)
@@ -115,7 +113,7 @@ class Deleter:
         disk = self.disk
         try:
             while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
-                self.deletions.begin((head,), self.clock.now())
+                self.deletions.begin((head,), self.state.clock.now())
                 if disk and not is_in_memory:
                     await disk.erase(head)
                 elif not store.evict((head,)):
@@ -129,7 +127,7 @@ class Deleter:
 
         The result is False while the client that wrote the block still holds it, so that this client can read it back.
         """
-        if not self.deletions.is_pending(key, self.clock.now()):
+        if not self.deletions.is_pending(key, self.state.clock.now()):
             return False
         block = self.state.generation.store.peek(key)
         return block is None or block.writer is None
@@ -157,7 +155,7 @@ class Deleter:
         waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
         self.deletions.end(key for key in keys if key not in waiting)
         if waiting:
-            self.deletions.begin(waiting, self.clock.now())
+            self.deletions.begin(waiting, self.state.clock.now())
 
     def _make_disk_error(self, what: str, why: str) -> PeerUnavailableError:
         return PeerUnavailableError(what, where=Where(peer=str(self.state.address)), why=why, hint="Retry.")

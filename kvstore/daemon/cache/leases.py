@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvferry.clock import Clock
 from kvferry.control import Acquire, Acquired, Lease, OpenGrant
 from kvferry.errors import InvalidRequestError, OverloadedError, Stage, Where, WrongRoleError
 from kvferry.handoff import Grant
@@ -56,7 +55,6 @@ class Leases:
     """
 
     state: PoolState
-    clock: Clock
     holds: Holds
     members: Members
     gate: Gate
@@ -108,7 +106,7 @@ class Leases:
         self._count_lookup(request.owner, keys)
         if len(keys) > store.available:
             keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
-        started = self.clock.now()
+        started = self.state.clock.now()
         with self._anchor_tail(request):
             if request.source:
                 await self.pull(request)
@@ -133,7 +131,7 @@ class Leases:
         self.holds.retain(request.owner, request.retention_seconds)
         # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks. After a
         # restore, another task responds, and call_soon would come before it.
-        outcome = request.owner, request.namespace, request.keys, held.restored, self.clock.now() - started
+        outcome = request.owner, request.namespace, request.keys, held.restored, self.state.clock.now() - started
         asyncio.get_running_loop().call_later(0, self.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
             # The client is reading a value (a byte string stored under a key), and another client has just overwritten it. The
@@ -154,11 +152,11 @@ class Leases:
             acquired = self.state.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         else:
             self._count_lookup(request.owner, request.keys)
-            started = self.clock.now()
+            started = self.state.clock.now()
             acquired = await self.restorer.acquire(request)
-            waited = self.clock.now() - started
+            waited = self.state.clock.now() - started
             self.state.session.on_end(self.costs.worker_left)
-            self.costs.begin(request.owner, self.clock.now())
+            self.costs.begin(request.owner, self.state.clock.now())
             outcome = request.owner, request.namespace, request.keys, acquired.restored, waited
             # Record the lookup's statistics after the response has been sent.
             asyncio.get_running_loop().call_soon(self.lookups.answered, *outcome)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
-from kvferry.clock import Clock
 from kvferry.control import Lease
 from kvferry.errors import OutOfBlocksError, OverloadedError
 from kvferry.keys import BlockKey, Namespace, get_tenant
@@ -61,7 +60,6 @@ class ValueReads:
 
     pool: ValuePool
     holds: Holds
-    clock: Clock
     gate: Gate
     deleter: Deleter
     lookups: Lookups
@@ -137,11 +135,11 @@ class ValueReads:
 
     async def _fill_misses(self, request: LeaseValues) -> _Read:
         room = self.pool.count_room(self.pool.require_store(request.owner), request.namespace)
-        read = _Read(request, room, self.clock.now() + _START_SECONDS, dict.fromkeys(request.heads, DEFERRED))
+        read = _Read(request, room, self.pool.state.clock.now() + _START_SECONDS, dict.fromkeys(request.heads, DEFERRED))
         found = self._take(read, request.heads)
         if not found.num_blocks and not found.partial and len(read.sizes) > 1:
             found = await self._read_from_peers(read)
-            read.deadline = self.clock.now() + _START_SECONDS
+            read.deadline = self.pool.state.clock.now() + _START_SECONDS
         # Only a value's head has the keys of its other blocks.
         if not found.num_blocks and not found.partial and DEFERRED in read.sizes.values():
             found = await self._restore_each(read, {head: (head,) for head, size in read.sizes.items() if size == DEFERRED})
@@ -235,7 +233,7 @@ class ValueReads:
 
         async def work() -> None:
             for head, keys in remaining:
-                if len(restored) >= read.room or self.clock.now() > read.deadline:
+                if len(restored) >= read.room or self.pool.state.clock.now() > read.deadline:
                     return
                 await restore(head, keys)
 

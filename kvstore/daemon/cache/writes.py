@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from kvferry.clock import Clock
 from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
 from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.keys import KEY_BYTES, BlockKey
@@ -44,7 +43,6 @@ class Writes:
     """Serves the writes to one cache pool. ``forget`` ends an owner's unfinished work. Event loop only."""
 
     state: PoolState
-    clock: Clock
     holds: Holds
     pushes: OutgoingTransfers
     members: Members
@@ -125,7 +123,7 @@ class Writes:
         # bring it back.
         if is_value:
             self.gate.stamp_put(request.keys[0], request.blocks[0])
-        self.costs.computed(request.owner, len(request.blocks), self.clock.now())
+        self.costs.computed(request.owner, len(request.blocks), self.state.clock.now())
 
     async def _prepare_seal(self, request: Seal) -> bool:
         """Validate a Seal or Commit RPC, which caches written blocks, and return whether they are a client's new value.

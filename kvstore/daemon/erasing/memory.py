@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
-from kvferry.clock import Clock
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
 from kvferry.kvstore.daemon.blocks.store import Store
@@ -42,10 +41,9 @@ class FreeMemory:
     the pool's earlier models and layouts may have written.
     """
 
-    def __init__(self, state: PoolState, order: Order, clock: Clock, leftovers: Leftovers) -> None:
+    def __init__(self, state: PoolState, order: Order, leftovers: Leftovers) -> None:
         self._state = state
         self._order = order
-        self._clock = clock
         self._leftovers = leftovers
         self._is_awaited = False  # Whether the current pass is for an operator's erase, and not only for a remove_all.
         # The number of blocks that the current wait is for, and since when it has been that number.
@@ -175,10 +173,10 @@ class FreeMemory:
 
     def _note_wait(self, num_blocks: int) -> None:
         if self._waiting is None or self._waiting[0] != num_blocks:
-            self._waiting = num_blocks, self._clock.now()
+            self._waiting = num_blocks, self._state.clock.now()
 
     def _describe_obstacle(self) -> str:
-        if self._waiting is None or self._clock.now() - self._waiting[1] < _PATIENCE_SECONDS:
+        if self._waiting is None or self._state.clock.now() - self._waiting[1] < _PATIENCE_SECONDS:
             return ""
         return "requests still hold blocks, which are zeroed once released (see `kvferry blocks --held`)"
 

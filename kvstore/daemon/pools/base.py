@@ -189,8 +189,8 @@ class BasePool:
         self.lifecycle = Lifecycle()
         self.changed = asyncio.Event()
         self.drained = asyncio.Event()
-        self.state = PoolState(self.address)
-        self.holds = Holds(self.state, self.lifecycle, self.clock, self.pushes.owners)
+        self.state = PoolState(self.address, self.clock, self.lifecycle)
+        self.holds = Holds(self.state, self.pushes.owners)
         # The future of the background work in progress, which either cleans up after the previous model or grows the pool's
         # memory.
         self._pending: asyncio.Future[None] | None = None

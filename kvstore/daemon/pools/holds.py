@@ -6,14 +6,12 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Sequence
 
-from kvferry.clock import Clock
 from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
 from kvferry.control import OpenGrant, Receive
 from kvferry.errors import Stage
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.types import BlockId, OwnerId
 
@@ -25,13 +23,9 @@ _SWEEP_SECONDS = 5.0
 class Holds:
     """Opens a pool's grants and leases, and expires them. ``list_sending`` returns the owners whose blocks are being sent."""
 
-    def __init__(
-        self, state: PoolState, lifecycle: Lifecycle, clock: Clock, list_sending: Callable[[], Collection[OwnerId]]
-    ) -> None:
+    def __init__(self, state: PoolState, list_sending: Callable[[], Collection[OwnerId]]) -> None:
         self.max_retention_seconds = math.inf
         self._state = state
-        self._lifecycle = lifecycle
-        self._clock = clock
         self._list_sending = list_sending
         self._new_deadline = asyncio.Event()
         self._next_sweep = -math.inf
@@ -46,7 +40,7 @@ class Holds:
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
         """Allocate blocks for a prompt, and allow one peer to write them. Raises PeerUnavailableError during a drain."""
         state = self._state
-        self._lifecycle.require_work(state.address, Stage.GRANT)
+        self._state.lifecycle.require_work(state.address, Stage.GRANT)
         state.require_allocator(engine=False)
         grant = state.generation.store.open_grant(request, prefills_here=state.worker.role.prefills, counts=counts)
         self._sweep_within(request.timeout_seconds)
@@ -87,10 +81,10 @@ class Holds:
             self._next_sweep = math.inf
             seconds = store.expire(self._list_sending()) if (store := self._state.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)
-            self._next_sweep = self._clock.now() + seconds
+            self._next_sweep = self._state.clock.now() + seconds
             await wait_for_event(self._new_deadline, seconds)
 
     def _sweep_within(self, seconds: float) -> None:
         """Wake the task that expires transfers and leases, unless it will run within ``seconds`` anyway. Thread-safe."""
-        if self._clock.now() + seconds < self._next_sweep:
+        if self._state.clock.now() + seconds < self._next_sweep:
             self._loop.call_soon_threadsafe(self._new_deadline.set)

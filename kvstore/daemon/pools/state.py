@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from kvferry.clock import Clock
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Where
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
+from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
@@ -63,7 +65,7 @@ class WorkerSession:
 
 @dataclass(slots=True, eq=False)
 class PoolState:
-    """The worker and the blocks that the pool at ``address`` has now. Only the pool changes it.
+    """The worker and the blocks that the pool at ``address`` has now, and whether it takes work.
 
     Attributes:
         generation_or_none: The blocks of the current model and layout. None before the first worker, and while either changes.
@@ -71,6 +73,8 @@ class PoolState:
     """
 
     address: NodeAddress
+    clock: Clock
+    lifecycle: Lifecycle
     generation_or_none: PoolGeneration | None = None
     session_or_none: WorkerSession | None = None
     last_worker: WorkerInfo | None = None

@@ -13,7 +13,6 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.protocol.restores import PEER_READ_SECONDS, RESTORE_SECONDS
 from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
@@ -21,7 +20,6 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.handoff.pulls import StorePull
 from kvferry.kvstore.daemon.order.gate import Gate
-from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.holders import locate_more
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
@@ -108,8 +106,6 @@ class PeerReader:
     random: Random
     describe: Callable[[], NodeInfo]
     state: PoolState
-    clock: Clock
-    lifecycle: Lifecycle
     gate: Gate
     lookups: Lookups
     costs: CostModel
@@ -132,10 +128,10 @@ class PeerReader:
         The first ``stored`` blocks are already cached, and are not fetched. With ``is_patient``, the read goes on for as long
         as it makes progress.
         """
-        if (len(keys) - stored) * self.costs.computing() <= READ_OVERHEAD_SECONDS or not self.lifecycle.takes_work:
+        if (len(keys) - stored) * self.costs.computing() <= READ_OVERHEAD_SECONDS or not self.state.lifecycle.takes_work:
             return stored
         patience = Patience.CLIENT if is_patient else Patience.ENGINE
-        until = self.clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
+        until = self.state.clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
         offers, unsure = await self._find_offers(keys, stored, patience)
         return await self._read_offers(StripedRead(keys, stored, until, namespace, patience, unsure), offers)
 
@@ -155,7 +151,7 @@ class PeerReader:
                 is_supported = False
             return [Replica(address, len(found)) for address, found in held.items()]
 
-        sources = await self._find_sources(self.describe(), locate, is_patient=True) if self.lifecycle.takes_work else []
+        sources = await self._find_sources(self.describe(), locate, is_patient=True) if self.state.lifecycle.takes_work else []
         return [(info, held[info.address]) for info, _ in sources] if is_supported else None
 
     def note_failure(self, peer: NodeInfo, keys: Sequence[BlockKey], error: KvferryError) -> None:
@@ -163,11 +159,12 @@ class PeerReader:
         if isinstance(error, DeadlineExceededError):
             self.stalls.suspect(peer.endpoint.tcp)
         why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
-        self.lookups.misses.note(keys, why, self.clock.now(), f"{peer.address}: {error.what}")
+        self.lookups.misses.note(keys, why, self.state.clock.now(), f"{peer.address}: {error.what}")
         self._start_cooldown(peer.address, error)
 
     def _note_stale(self, peer: NodeInfo, keys: Sequence[BlockKey]) -> None:
-        self.lookups.misses.note(keys, MissReason.STALE_INDEX, self.clock.now(), f"the directory listed it on {peer.address}")
+        detail = f"the directory listed it on {peer.address}"
+        self.lookups.misses.note(keys, MissReason.STALE_INDEX, self.state.clock.now(), detail)
 
     async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> int:
         """Read from the peers of ``offers`` for as long as that extends the cached prefix, and return its length."""
@@ -216,7 +213,7 @@ class PeerReader:
 
         ``offers`` says how many of the prompt's blocks each peer has.
         """
-        started = self.clock.now()
+        started = self.state.clock.now()
         if reading.until - started < reading.patience.compute_timeout() or reading.asked >= _MAX_READS:
             return
         reading.asked += 1
@@ -231,7 +228,7 @@ class PeerReader:
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
-                self.costs.read(peer.address, stripe.end - stripe.first, self.clock.now() - started)
+                self.costs.read(peer.address, stripe.end - stripe.first, self.state.clock.now() - started)
             self.note_failure(peer, reading.keys[stripe.first : stripe.end], error)
             num_cached = stripe.first
         others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is peer else one for one in offers]
@@ -245,14 +242,14 @@ class PeerReader:
         peer = stripe.peer
         first = 0 if stripe.first == reading.stored else stripe.first
         keys = reading.keys[first : stripe.end]
-        seconds = max(0.0, reading.until - self.clock.now())
+        seconds = max(0.0, reading.until - self.state.clock.now())
         name = self.puller.name("read")
         reservation = self.puller.reserve(name, keys, seconds, reading.namespace, is_source_current=is_current)
         with ExitStack() as held:
             held.callback(reservation.close)
             # Call the peer only if blocks are missing. A concurrent request may already have fetched this whole range.
             if reservation.num_missing:
-                started = self.clock.now()
+                started = self.state.clock.now()
                 # The peer reads blocks from its disk only if that takes less than the prefill time that each one saves, so 0
                 # restricts it to its memory. Send 0 for a range that starts mid-prompt, because a disk read needs all keys from
                 # the prompt's first block on.
@@ -263,7 +260,7 @@ class PeerReader:
                 answer = await self.puller.fill(reservation, peer.control, pull, reading.patience)
                 if answer.report is None:
                     return max(0, first + min(answer.num_found, len(keys) - 1) - stripe.first)
-                self.costs.read(peer.address, reservation.num_missing, self.clock.now() - started)
+                self.costs.read(peer.address, reservation.num_missing, self.state.clock.now() - started)
                 if peer is reading.unsure:
                     reading.unsure_length = first + min(answer.num_found, len(wanted))
             else:
@@ -327,7 +324,7 @@ class PeerReader:
         self, ours: NodeInfo, locate: Callable[[], Awaitable[list[Replica]]], *, is_patient: bool
     ) -> list[tuple[NodeInfo, int]]:
         """Make the directory lookup ``locate``, and return the usable peers with their numbers of blocks, best first."""
-        now = self.clock.now()
+        now = self.state.clock.now()
         self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
         if _DIRECTORY in self._cooldowns:
             return []
@@ -338,7 +335,7 @@ class PeerReader:
         except (TimeoutError, KvferryError) as error:
             timeout = DeadlineExceededError("the directory lookup timed out")
             self._start_cooldown(_DIRECTORY, error if isinstance(error, KvferryError) else timeout)
-            if is_patient and is_trusted and self.clock.now() - now > _LOCATE_SECONDS:
+            if is_patient and is_trusted and self.state.clock.now() - now > _LOCATE_SECONDS:
                 self._distrusted_until = now + _DISTRUST_SECONDS
             return []
         self._distrusted_until = now
@@ -371,4 +368,4 @@ class PeerReader:
         self.reads.failed(error.reason)
         if target not in self._cooldowns:
             log.warning("pausing remote reads after a failure: %s", shown(of=target, seconds=_COOLDOWN_SECONDS, error=error))
-        self._cooldowns[target] = self.clock.now() + _COOLDOWN_SECONDS
+        self._cooldowns[target] = self.state.clock.now() + _COOLDOWN_SECONDS

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, count
 
-from kvferry.clock import Clock
 from kvferry.errors import LayoutMismatchError, OverloadedError, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey
@@ -67,7 +66,6 @@ class ReadServer:
 
     replicator: Replicator
     state: PoolState
-    clock: Clock
     holds: Holds
     gate: Gate
     pending_writes: PendingWrites
@@ -106,7 +104,7 @@ class ReadServer:
         keys = chosen or pull.keys[: max(1, num_wanted)]
         num_found = len(keys) + self._count_held(pull.keys[len(keys) :])
         seconds = min(pull.seconds, MAX_READ_SECONDS if pull.idle_seconds > 0 else _MAX_READ_SECONDS)
-        deadline = self.clock.now() + seconds
+        deadline = self.state.clock.now() + seconds
         send = _Send(pull, keys, ticket, generation, deadline, lambda report: on_sent(PullAnswer(num_found, chosen, report)))
         is_busy = self.pushes.num_in_flight >= _BUSY_TRANSFERS
         self._num_in_flight += 1
@@ -162,7 +160,7 @@ class ReadServer:
         return await self._send(send, None)
 
     async def _copy(self, owner: OwnerId, send: _Send, written: asyncio.Queue[int] | None = None) -> HandoffReport:
-        seconds = max(0.0, send.deadline - self.clock.now())
+        seconds = max(0.0, send.deadline - self.state.clock.now())
         return await self.pushes.copy(send.generation, owner, send.ticket, seconds, send.traffic, written, send.on_sent)
 
     @contextlib.contextmanager
@@ -178,7 +176,7 @@ class ReadServer:
         if store is not self.state.store_or_none or not self.gate.clear(keys, namespace) or not self.gate.may_lend(keys[0]):
             yield 0
             return
-        seconds = max(0.0, send.deadline - self.clock.now())
+        seconds = max(0.0, send.deadline - self.state.clock.now())
         num_leased = len(self.holds.lease(owner, keys, seconds, namespace))
         try:
             yield num_leased
@@ -209,7 +207,7 @@ class ReadServer:
         store = send.generation.store
         owner = OwnerId(f"lent-{next(self._numbers)}/restoring")
         loop = asyncio.get_running_loop()
-        seconds = send.deadline - self.clock.now()
+        seconds = send.deadline - self.state.clock.now()
         disk_deadline = loop.time() + seconds * _DISK_SHARE
         idle_seconds = _DISK_SHARE * (min(seconds, send.pull.idle_seconds) if send.pull.idle_seconds > 0 else seconds)
         written = asyncio.Queue[int]()
@@ -235,14 +233,14 @@ class ReadServer:
                     if not num_taken:
                         return None
                     self._relayed += num_taken
-                    started = self.clock.now()
+                    started = self.state.clock.now()
                     wanted = keys[: num_stored + num_taken]
                     try:
                         await disk.bring_for(owner, wanted, num_stored, forward, send.pull.namespace)
                     finally:
                         num_restored = sum(block is not None for block in store.find(wanted[num_stored:]))
-                        if num_restored or self.clock.now() >= started + idle_seconds:
-                            self._disk_cost.took(max(1, num_restored), self.clock.now() - started)
+                        if num_restored or self.state.clock.now() >= started + idle_seconds:
+                            self._disk_cost.took(max(1, num_restored), self.state.clock.now() - started)
             return await sending if sending is not None and num_ready == len(keys) else None
         finally:
             self._relayed -= num_taken

@@ -15,7 +15,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.supervisor import restarting
 from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks
@@ -32,7 +31,6 @@ from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
-from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts, find_whole_holders
 from kvferry.kvstore.daemon.replication.peers import (
@@ -76,14 +74,10 @@ class Replicator:
         random: Random,
         *,
         state: PoolState,
-        clock: Clock,
-        lifecycle: Lifecycle,
         gate: Gate,
         on_replica: Callable[[], None] = lambda: None,
     ) -> None:
         self._state = state
-        self._clock = clock
-        self._lifecycle = lifecycle
         self._gate = gate
         self._on_replica = on_replica
         self._directory = directory
@@ -96,9 +90,9 @@ class Replicator:
         """Record that a peer has read a prefix for a waiting request, and queue the prefix for replication if it became hot."""
         had = ticket.grant.cached_tokens // ticket.layout.block_tokens
         reader = ticket.target.node
-        now = self._clock.now()
+        now = self._state.clock.now()
         hot = self._demand.was_read(reader, keys, had, now, busy=is_busy)
-        if hot is not None and self._lifecycle.takes_work and not self._hot.full():
+        if hot is not None and self._state.lifecycle.takes_work and not self._hot.full():
             self._hot.put_nowait(hot)
 
     @restarting("replication")

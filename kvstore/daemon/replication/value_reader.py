@@ -17,7 +17,6 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, ProtocolError
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace
@@ -44,7 +43,6 @@ class ValueReader:
     peers: PeerReader
     puller: Puller
     state: PoolState
-    clock: Clock
     gate: Gate
     reads: ReadCounters
 
@@ -102,5 +100,5 @@ class ValueReader:
                 keys = pull.keys or answer.keys
                 if len(keys) != num_blocks or set(map(len, keys)) != {KEY_BYTES}:
                     raise ProtocolError(f"{peer.address} has sent invalid keys", why=f"{num_blocks} block keys were expected")
-                reservation.seal_values(keys, set(pull.heads), self.clock.now())
+                reservation.seal_values(keys, set(pull.heads), self.state.clock.now())
         return answer

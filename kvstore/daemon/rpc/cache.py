@@ -61,8 +61,6 @@ class CacheServices:
             directory,
             random,
             state=node.state,
-            clock=node.clock,
-            lifecycle=node.lifecycle,
             gate=node.gate,
             on_replica=self._count_replica,
         )
@@ -84,8 +82,6 @@ class CacheServices:
             random=random,
             describe=node.describe,
             state=node.state,
-            clock=node.clock,
-            lifecycle=node.lifecycle,
             gate=node.gate,
             lookups=node.lookups,
             costs=node.costs,
@@ -98,17 +94,15 @@ class CacheServices:
             node.disk,
             peers,
             state=node.state,
-            clock=node.clock,
             holds=node.holds,
             gate=node.gate,
             disk=node.disk,
             objects=node.objects,
         )
         self._long_reads = LongReads(self._release)
-        self._prefetcher = Prefetcher(self._restorer, state=node.state, lifecycle=node.lifecycle, prefetches=node.prefetches)
+        self._prefetcher = Prefetcher(self._restorer, state=node.state, prefetches=node.prefetches)
         self._leases = leases = Leases(
             state=node.state,
-            clock=node.clock,
             holds=node.holds,
             members=self.members,
             gate=node.gate,
@@ -125,13 +119,10 @@ class CacheServices:
             release=self._release,
         )
         value_pool = ValuePool(node.state, self.members, self._release)
-        value_reader = ValueReader(
-            peers=peers, puller=puller, state=node.state, clock=node.clock, gate=node.gate, reads=node.reads
-        )
+        value_reader = ValueReader(peers=peers, puller=puller, state=node.state, gate=node.gate, reads=node.reads)
         value_reads = ValueReads(
             pool=value_pool,
             holds=node.holds,
-            clock=node.clock,
             gate=node.gate,
             deleter=node.deleter,
             lookups=node.lookups,
@@ -153,12 +144,11 @@ class CacheServices:
             pending_writes=node.pending_writes,
         )
         self._sweeper = Sweeper(node.state, node.gate, node.disk)
-        self.keeper = Keeper(node.disk, state=node.state, clock=node.clock) if node.disk else None
+        self.keeper = Keeper(node.disk, state=node.state) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.state.store_or_none
         self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
         writes = Writes(
             state=node.state,
-            clock=node.clock,
             holds=node.holds,
             pushes=node.pushes,
             members=self.members,
@@ -179,7 +169,6 @@ class CacheServices:
         self.read_server = ReadServer(
             replicator=self._replicator,
             state=node.state,
-            clock=node.clock,
             holds=node.holds,
             gate=node.gate,
             pending_writes=node.pending_writes,

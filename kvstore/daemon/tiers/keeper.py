@@ -18,7 +18,6 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 
-from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
@@ -53,9 +52,8 @@ class Keeper:
     It protects those that an operator has pinned, and those that a request has asked to retain for some time.
     """
 
-    def __init__(self, disk: DiskTier, *, state: PoolState, clock: Clock) -> None:
+    def __init__(self, disk: DiskTier, *, state: PoolState) -> None:
         self._state = state
-        self._clock = clock
         self._disk = disk
         # The block store whose saved pins have been loaded. The pool replaces its store when the model or layout changes, so a
         # different store means that another pin file must be loaded.
@@ -123,7 +121,7 @@ class Keeper:
         """
         if (store := self._state.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
             tenant = get_tenant(store.namespace_of(owner))
-            deadline = self._clock.now() + seconds
+            deadline = self._state.clock.now() + seconds
             for keys in store.ask(lambda pool, _: pool.chains_of(owner)):
                 self._retained.add(keys, tenant, deadline)
 
@@ -132,7 +130,7 @@ class Keeper:
             return
         if self._disk.index() is None:
             tenants = store.ask(lambda pool, _: pool.quotas.limits)
-            self._retained.drop_excess(self._clock.now(), _MAX_WAITING_BLOCKS, dict.fromkeys(tenants, _MAX_WAITING_BLOCKS))
+            self._retained.drop_excess(self._state.clock.now(), _MAX_WAITING_BLOCKS, dict.fromkeys(tenants, _MAX_WAITING_BLOCKS))
         if store is not self._store:
             await self._load(store)
         if store is not self._store or store is not self._state.store_or_none or (index := self._disk.index()) is None:
@@ -203,7 +201,7 @@ class Keeper:
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
         room = len(index.slots)
         quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in store.quotas.items()}
-        self._retained.drop_excess(self._clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
+        self._retained.drop_excess(self._state.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
         pinned = {each for key, saved in self._pins.items() for each in (key, *saved.tail)}
         newly_pinned = pinned - self._pinned_on_disk
         changed = (self._retained.take_changed() | self._pinned_on_disk) - pinned

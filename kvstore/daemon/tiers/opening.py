@@ -36,7 +36,6 @@ def open_tiers(
     *,
     state: PoolState,
     gate: Gate,
-    clock: Clock,
     costs: CostModel,
 ) -> tuple[DiskTier | None, ObjectTier | None]:
     """Open the disk and object storage tiers that ``config`` enables, and register their clean-up with ``stack``.
@@ -55,11 +54,11 @@ def open_tiers(
         disk = DiskTier(arena, first, config.disk_bytes, config.disk_write, folders[1:], failed, state=state, gate=gate)
         stack.push_async_callback(disk.close)
     if config.object_url:
-        bucket = floors.bucket if floors else open_bucket(config.object_url, clock)
+        bucket = floors.bucket if floors else open_bucket(config.object_url, state.clock)
         # The object tier needs the optional obstore package, so import it only when needed.
         from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-        objects = ObjectTier(arena, bucket, clock, floors, gate.is_dead, gate.find_unnamed_tenant, state=state, costs=costs)
+        objects = ObjectTier(arena, bucket, state.clock, floors, gate.is_dead, gate.find_unnamed_tenant, state=state, costs=costs)
         stack.push_async_callback(objects.close)
     return disk, objects
 

@@ -11,7 +11,6 @@ from kvferry.control import Acquire, Prefetch
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import PrefetchOutcome
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
@@ -32,11 +31,8 @@ class Prefetcher:
     it.
     """
 
-    def __init__(
-        self, restorer: Restorer, *, state: PoolState, lifecycle: Lifecycle, prefetches: dict[PrefetchOutcome, int]
-    ) -> None:
+    def __init__(self, restorer: Restorer, *, state: PoolState, prefetches: dict[PrefetchOutcome, int]) -> None:
         self._state = state
-        self._lifecycle = lifecycle
         self._outcomes = prefetches
         self._restorer = restorer
         self._running: dict[asyncio.Task[None], Acquire] = {}
@@ -60,7 +56,7 @@ class Prefetcher:
         """
         store = self._state.store_or_none
         keys = request.keys
-        if self._group is None or store is None or not self._state.serves(store) or not self._lifecycle.takes_work:
+        if self._group is None or store is None or not self._state.serves(store) or not self._state.lifecycle.takes_work:
             self._outcomes[PrefetchOutcome.SKIPPED] += 1
             return
         num_cached = store.count_prefix(keys)

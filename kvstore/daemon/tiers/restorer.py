@@ -13,7 +13,6 @@ from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
-from kvferry.clock import Clock
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
@@ -69,7 +68,6 @@ class Restorer:
         peers: PeerSource | None = None,
         *,
         state: PoolState,
-        clock: Clock,
         holds: Holds,
         gate: Gate,
         disk: DiskTier | None,
@@ -87,7 +85,7 @@ class Restorer:
         if disk is not None or objects is not None:
             from kvferry._released.shards.source import ShardSource  # Code for earlier releases is loaded only on demand.
 
-            self._shards = ShardSource(state=state, order=gate.order, clock=clock, disk=disk, objects=objects)
+            self._shards = ShardSource(state=state, order=gate.order, disk=disk, objects=objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.

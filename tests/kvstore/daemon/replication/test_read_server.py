@@ -43,8 +43,8 @@ def wanted(
 
 
 def lending(node: CachePool, disk: Disk) -> ReadServer:
-    parts = {name: getattr(node, name) for name in ("state", "clock", "gate")}
-    replicator = Replicator(EmbeddedDirectory(ManualClock()), Random(1), lifecycle=node.lifecycle, **parts)
+    parts = {name: getattr(node, name) for name in ("state", "gate")}
+    replicator = Replicator(EmbeddedDirectory(ManualClock()), Random(1), **parts)
     parts |= {name: getattr(node, name) for name in ("holds", "pending_writes", "pushes")}
     return ReadServer(replicator=replicator, disk=disk, **parts)
 
