@@ -1,10 +1,11 @@
-"""Checks of benchmark options. Each keyword argument is named after its option: ``input_tokens`` for ``--input-tokens``."""
+"""Checks of benchmark options. A keyword argument is named after its option: ``input_tokens`` for ``--input-tokens``."""
 
 from __future__ import annotations
 
 from collections.abc import Sized
 
 from kvferry.errors import ConfigError
+from kvferry.kvstore.machine_memory import available_memory
 
 __all__ = ["require_at_least", "require_values"]
 
@@ -14,6 +15,17 @@ def require_at_least(minimum: int, **options: int) -> None:
     for name, value in options.items():
         if value < minimum:
             raise ConfigError(f"--{name.replace('_', '-')} must be at least {minimum}, got {value}")
+
+
+def require_memory(nbytes: int, hint: str) -> None:
+    """Raise ConfigError if the host or a memory cgroup has less than ``nbytes`` available. ``hint`` says what to lower."""
+    available = available_memory()
+    if nbytes > available.size:
+        raise ConfigError(
+            "the benchmark does not fit in memory",
+            why=f"it needs about {nbytes / (1 << 30):.1f} GiB, and {available.limit} allows {available.size / (1 << 30):.1f} GiB",
+            hint=hint,
+        )
 
 
 def require_values(**options: Sized) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 from dataclasses import asdict
-from pathlib import Path
 
 from rich.console import Console
 from rich.progress import track
@@ -19,7 +18,7 @@ from kvferry.bench.handoff.targets import check_targets
 from kvferry.bench.transfer.contenders.registry import Impl, peer_impl
 from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
-from kvferry.bench.validation import require_values
+from kvferry.bench.validation import require_memory, require_values
 from kvferry.common.priority import go_first
 from kvferry.errors import ConfigError
 from kvferry.transfer.native.verbs import require_core
@@ -43,7 +42,7 @@ def _run_on_links(config: BenchHandoffConfig) -> None:
     from kvferry.bench.handoff.shaped import report, runner  # They import the native core.
 
     jobs = runner.plan_jobs(config)
-    _require_memory(runner.estimate_pool_bytes(config, jobs), "Lower --link-rate.")
+    require_memory(runner.estimate_pool_bytes(config, jobs), "Lower --link-rate.")
     go_first()
     progress = track(config.links, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
     results = [runner.measure(config, link, jobs) for link in progress]
@@ -58,7 +57,7 @@ def _run_on_paths(config: BenchHandoffConfig) -> None:
 
     setups = list(itertools.product(config.paths, config.models))
     pool_bytes = max(runner.estimate_pool_bytes(config, model, path) for path, model in setups)
-    _require_memory(pool_bytes, "Lower --totals or --staging-bytes, or use --staged-only.")
+    require_memory(pool_bytes, "Lower --totals or --staging-bytes, or use --staged-only.")
     go_first()  # Sidecars raise their priority, so every contender inherits the same.
     progress = track(setups, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
     _print_results(config, [runner.measure(config, model, path) for path, model in progress])
@@ -74,16 +73,6 @@ def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) 
         print(json.dumps({"rows": rows, "costs": costs, "ratios": ratios, "targets": targets}, default=asdict))
     else:
         show(rows, costs, ratios)
-
-
-def _require_memory(pool_bytes: int, hint: str) -> None:
-    fields = dict(line.split()[:2] for line in Path("/proc/meminfo").read_text().splitlines())
-    if pool_bytes > (available := int(fields["MemAvailable:"]) << 10):
-        raise ConfigError(
-            "the benchmark does not fit in memory",
-            why=f"its pools need {pool_bytes / (1 << 30):.1f} GiB, and {available / (1 << 30):.1f} GiB are available",
-            hint=hint,
-        )
 
 
 def _check_config(config: BenchHandoffConfig) -> None:

@@ -15,11 +15,13 @@ from statistics import median
 import numpy as np
 from rich import box
 from rich.console import Console
+from rich.progress import track
 from rich.table import Table
 
 from kvferry.bench.store.config import BenchStoreConfig, Peer
 from kvferry.bench.store.contenders import Contender, Kvferry, KvferryMooncake, KvferryMooncakePeer, Mooncake, Redis
 from kvferry.bench.store.prefixes import run_prefixes
+from kvferry.bench.validation import require_memory, require_values
 from kvferry.common.values import format_size
 from kvferry.errors import InternalError
 from kvferry.workers.device.pages import Bytes
@@ -53,11 +55,18 @@ def run(config: BenchStoreConfig) -> int:
     """Run the benchmark. Raises ConfigError if a peer is not installed, and InternalError if a store returns wrong data."""
     if config.paths:
         return run_prefixes(config)
-    rows = [row for size in config.sizes for row in _measure(config, size)]
+    require_values(sizes=config.sizes)
+    round_bytes = max(_count_blocks(config, size) * size for size in config.sizes)
+    num_copies = 2 + 2 * (1 + len(config.against))  # The data and the buffer hold one round each, and every store holds two.
+    require_memory(num_copies * round_bytes, "Lower --total, --sizes or --batch.")
+    rows = []
+    for size in track(config.sizes, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False):
+        rows += _measure(config, size)
     if config.json:
         print(json.dumps([asdict(row) for row in rows], indent=2))
         return 0
-    table = Table("op", "block", *rows[0].gbps, box=box.SIMPLE, caption="GB/s (kvferry's speed-up), or time per key")
+    caption = "GB/s (kvferry's speed-up), or time per key" if config.against else "GB/s"
+    table = Table("op", "block", *rows[0].gbps, box=box.SIMPLE, caption=caption)
     for row in rows:
         if row.gbps:
             ours, *others = row.gbps.values()
@@ -69,8 +78,12 @@ def run(config: BenchStoreConfig) -> int:
     return 0
 
 
+def _count_blocks(config: BenchStoreConfig, size: int) -> int:
+    return math.ceil(config.total / size / config.batch) * config.batch
+
+
 def _measure(config: BenchStoreConfig, size: int) -> list[StoreRow]:
-    num_blocks = math.ceil(config.total / size / config.batch) * config.batch
+    num_blocks = _count_blocks(config, size)
     data = np.random.default_rng(0).integers(0, 256, (num_blocks, size), np.uint8)
     buffer = data.copy()
     batches = [slice(first, first + config.batch) for first in range(0, num_blocks, config.batch)]

@@ -11,19 +11,21 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path as FilePath
 from statistics import median
 
 import numpy as np
 from rich import box
 from rich.console import Console
+from rich.progress import track
 from rich.table import Table
 
 from kvferry.bench.store.config import BenchStoreConfig
 from kvferry.bench.store.prefix_sources import BLOCK_UNIT_BYTES, PlainSocket, Sidecars
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.processes import PairError
-from kvferry.bench.validation import require_values
+from kvferry.bench.validation import require_memory, require_values
 from kvferry.common.values import format_size
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.kvstore.arena import create_arena
@@ -36,6 +38,7 @@ _MAX_REPEATS = 8
 _REPEATED_BYTES = 16 << 20
 # Lets the work that follows a read finish, such as its report, so that the next one does not compete with it.
 _SETTLE_SECONDS = 0.01
+_NUM_COPIES = 6  # A round's prefixes are in the source, in the target, and twice in each store.
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,20 +56,31 @@ class PrefixRow:
 def run_prefixes(config: BenchStoreConfig) -> int:
     """Run the benchmark. Raises InternalError if a read misses, returns wrong data or takes another path."""
     require_values(sizes=config.sizes, totals=config.totals)
-    if any(size % BLOCK_UNIT_BYTES for size in config.sizes):
-        raise ConfigError(f"with --paths, --sizes must be multiples of {format_size(BLOCK_UNIT_BYTES)}")
+    for block_bytes in config.sizes:
+        _check_size(config, block_bytes)
+    setups = list(product(config.paths, config.sizes))
     rows = []
-    for path in config.paths:
-        for block_bytes in config.sizes:
-            try:
-                rows += _measure(config, path, block_bytes)
-            except PairError as error:
-                raise PeerUnavailableError("the plain socket's server did not start", why=str(error)) from error
+    for path, block_bytes in track(setups, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False):
+        try:
+            rows += _measure(config, path, block_bytes)
+        except PairError as error:
+            raise PeerUnavailableError("the plain socket's server did not start", why=str(error)) from error
     if config.json:
         print(json.dumps([asdict(row) for row in rows], indent=2))
     else:
         Console().print(_tabulate(rows))
     return 0
+
+
+def _check_size(config: BenchStoreConfig, block_bytes: int) -> None:
+    if block_bytes % BLOCK_UNIT_BYTES:
+        raise ConfigError(
+            f"with --paths, --sizes must be multiples of {format_size(BLOCK_UNIT_BYTES)}",
+            why=f"{block_bytes} bytes is not",
+            hint="Give a size such as 64KiB.",
+        )
+    num_blocks = _plan_prefixes(config.totals, block_bytes)[-1].stop + 1
+    require_memory(_NUM_COPIES * num_blocks * block_bytes, "Lower --totals or --sizes.")
 
 
 def _tabulate(rows: list[PrefixRow]) -> Table:

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from kvferry.bench import validation
 from kvferry.bench.store.prefix_sources import Sidecars
 from kvferry.cli import main
 from kvferry.errors import InternalError
+from kvferry.kvstore.machine_memory import Available
 
 
 @pytest.mark.slow
@@ -34,3 +36,20 @@ def test_prefixes_are_read_beside_a_socket_and_a_local_hit_is_not_accepted(capsy
 def test_a_block_size_that_fits_no_layout_is_refused(capsys):
     assert main(["bench", "store", "--paths=tcp", "--sizes=1000"]) != 0
     assert "multiples of 1KiB" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("command", "hint"),
+    [
+        ("store --paths=tcp --totals=256MiB", "Lower --totals or --sizes."),
+        ("store --sizes=4KiB,4MiB --total=1MiB", "Lower --total, --sizes or --batch."),
+        ("store --total=256MiB --against=kvferry-mooncake", "Lower --total, --sizes or --batch."),
+        ("handoff --paths=tcp --totals=512MiB", "Lower --totals or --staging-bytes"),
+    ],
+)
+def test_run_is_refused_if_one_copy_of_its_data_fits_in_memory_but_not_all(command, hint, capsys, monkeypatch):
+    monkeypatch.setattr(validation, "available_memory", lambda: Available(1 << 30, "the memory cgroup /pod"))
+    assert main(["bench", *command.split()]) == 2
+    error = capsys.readouterr().err
+    assert "the memory cgroup /pod allows 1.0 GiB" in error
+    assert hint in error
