@@ -228,14 +228,16 @@ def bind(server: grpc.aio.Server, address: str, advertise: str = "", *, flag: st
     try:
         if credentials is None or address.startswith("unix:"):
             port = server.add_insecure_port(address)
-            security.warn_if_exposed(address)
         else:
             port = _guards[server].add_secure_port(server, address, credentials)
     except RuntimeError as error:
         raise explain_listen_failure(address, flag, str(error)) from error
     if address.startswith("unix:"):
         return address
-    warn_if_local_name(address.rpartition(":")[0], flag or "the listener")
+    bound_host = address.rpartition(":")[0]
+    if credentials is None:
+        security.warn_if_exposed(f"{bound_host}:{port}")
+    warn_if_local_name(bound_host, flag or "the listener")
     host, _, wanted = (advertise or address).rpartition(":")
     return f"{host}:{port if wanted == '0' else wanted}"
 
