@@ -40,7 +40,7 @@ async def _drain_all(config: DrainConfig) -> list[pb.Operation]:
         raise ConfigError(
             f"there is no node {', '.join(map(redact, unknown))}",
             why=f"the router at {redact(config.router)} knows {', '.join(sorted(known)) or 'no nodes'}",
-            hint="Check the name and --router, or give the HOST:PORT of the node's control API.",
+            hint="Check the name and --router, or give the sidecar's HOST:PORT or the absolute path of its --socket-dir.",
         )
     async with connect_directly(router, known | addresses) as direct:
         by_name = AdminClient(router.send) if named and router.has_key and await router.serves_admin_api() else direct

@@ -110,7 +110,7 @@ class Migration:
         finally:
             self.moving = False
             fields = logs.shown(blocks=self.blocks, left=self.count_left(), to=self.successor, why=self.why or None)
-            log.info("cache migration finished: %s", fields)
+            log.log(logging.INFO if self._state.store_or_none else logging.DEBUG, "cache migration finished: %s", fields)
 
     async def _try_successors(self) -> bool:
         """Try to migrate the cache to each candidate node in turn. Return False if a later retry may make progress."""
@@ -120,7 +120,7 @@ class Migration:
             self.why = str(error)
             return False
         if not candidates:
-            self.why = "no other node has a cache that can take this node's blocks"
+            self.why = "no other node in service has an engine or client with the same model, KV layout and role"
             return True
         for info, pool in candidates:
             self.successor = info.address

@@ -47,6 +47,7 @@ def test_unknown_node_name_is_an_error_that_lists_the_known_ones(
     (line,) = capsys.readouterr().err.splitlines()
     assert "no node decode-7" in line
     assert "knows gone" in line
+    assert "absolute path of its --socket-dir" in line
 
 
 def test_a_node_that_does_not_answer_is_not_drained(router: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -127,6 +127,14 @@ async def test_store_whose_worker_has_left_is_still_migrated(tmp_path: FilePath)
         assert (await drain(old, 20)).handed_over == 4
 
 
+async def test_drain_says_that_a_successor_needs_an_attached_worker(tmp_path: FilePath) -> None:
+    async with daemons(tmp_path, "old", "new") as (_, (old, _)), Worker(old.socket_dir, worker_info()) as source:
+        await store(source, "left", KEYS[:4], seed=1)
+        done = await drain(old, 20)
+    assert done.handed_over == 0
+    assert done.why.startswith("4 cached blocks left behind: no other node in service has an engine or client")
+
+
 def has_no_worker(daemon):
     async def check():
         return daemon.node.session_or_none is None
