@@ -9,6 +9,7 @@ The restorer reads what this leaves out, one value at a time: values on a disk, 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import closing
@@ -49,6 +50,8 @@ class ValueReader:
     def __post_init__(self) -> None:
         # The number of blocks for each value in the last two batches, or 0 if that was not a whole number.
         self._sizes = 0, 0
+        # The heads of each batch that is being read, by the future that signals its end.
+        self._in_flight: dict[asyncio.Future[None], set[BlockKey]] = {}
 
     async def bring(self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> list[BlockKey]:
         """Cache up to ``max_blocks`` of values from the peer that has the most of them. Return the heads that no peer has."""
@@ -58,7 +61,7 @@ class ValueReader:
         if holders:
             peer, held = holders[0]
             try:
-                await self._read(peer, held, namespace, max_blocks)
+                await self._read_once(peer, held, namespace, max_blocks)
             except DeadlineExceededError as error:
                 self.peers.note_failure(peer, held, error)
             except KvferryError as error:
@@ -68,6 +71,23 @@ class ValueReader:
                 log.debug("cannot read a batch of values: %s", shown(peer=peer.address, error=error))
         listed = set(chain.from_iterable(held for _, held in holders))
         return [head for head in heads if head not in listed]
+
+    async def _read_once(self, peer: NodeInfo, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> None:
+        """Read the values that no other batch has brought or is bringing. If there are none, wait for one of those batches."""
+        others = {done: theirs for done, theirs in self._in_flight.items() if not theirs.isdisjoint(heads)}
+        coming = set(chain.from_iterable(others.values()))
+        blocks = self.state.generation.store.find(heads)
+        wanted = [head for head, block in zip(heads, blocks, strict=True) if block is None and head not in coming]
+        if wanted:
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._in_flight[done] = set(wanted)
+            try:
+                await self._read(peer, wanted, namespace, max_blocks)
+            finally:
+                del self._in_flight[done]
+                done.set_result(None)
+        elif others:
+            await asyncio.wait(others, return_when=asyncio.FIRST_COMPLETED)
 
     async def _read(self, peer: NodeInfo, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> None:
         store = self.state.generation.store

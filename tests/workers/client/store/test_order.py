@@ -124,6 +124,32 @@ def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, conn
     assert reader.delete_values(keys) == [False] + [True] * 5
 
 
+@pytest.mark.parametrize("do_batches_fail", [False, True])
+def test_concurrent_batches_read_each_value_from_a_peer_once(join, connect, monkeypatch, do_batches_fail):
+    async def serve_slowly(server, pull, *arguments, serve=ReadServer.serve):
+        if pull.heads:
+            await asyncio.sleep(0.1)
+            if do_batches_fail:
+                raise errors.InternalError("the pull has failed")
+        return await serve(server, pull, *arguments)
+
+    monkeypatch.setattr(ReadServer, "serve", serve_slowly)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.progress._BASE_SECONDS", 30.0)
+    sidecar = join("b")
+    writer = connect(None, join("a"), **SMALL)
+    reader = connect(None, sidecar, **SMALL)
+    stored = {str(number): make(100, number) for number in range(6)}
+    writer.put_values(list(stored), list(stored.values()))
+    writer.put_value("reported last", b"value")
+    wait_until(lambda: reader.get_value("reported last"))
+    batches = [list(keys) for keys in ("0123", "0123", "3210", "12", "2345", "045")]
+    with ThreadPoolExecutor(len(batches)) as threads:
+        for keys, found in zip(batches, threads.map(reader.get_values, batches), strict=True):
+            assert found == [stored[key] for key in keys]
+    assert sum(each.blocks for each in sidecar.status("store0").reads) == len(stored) + 1
+    wait_until(lambda: not sidecar.status("store0").holdings)
+
+
 def test_reads_over_a_slow_link_with_a_slow_directory_outlast_every_fixed_timeout(join, connect, monkeypatch):
     sidecar = join("b", path="tcp", store_bytes="4MiB")
     writer = connect(SPEC, join("a", path="tcp", store_bytes="4MiB", max_send_rate="2MB/s"))
