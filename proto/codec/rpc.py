@@ -349,7 +349,7 @@ def serve(
         try:
             peer = str(context.peer())
             call = Call(context, guard.authorize(rpc.path, context, peer) if guard else "")
-            with places.taken(peer), suppress(grpc.aio.InternalError):  # gRPC raises it if the caller has gone.
+            with places.taken(peer), suppress(grpc.aio.BaseError):  # The caller has gone, or the server has stopped.
                 while isinstance(raw := await context.read(), bytes) and loop.time() < deadline:
                     response = await handler(_read(rpc.request, raw, rpc.method, "caller"), call)
                     await context.write(rpc.response.write(response))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections import Counter
 from types import SimpleNamespace
 
@@ -91,3 +92,31 @@ async def test_router_of_an_earlier_release_is_offered_the_stream_once(tmp_path)
     async with serve(tmp_path, [api.LOCATE]) as rig:
         assert [await rig.count(each) for each in (1, 2, 5)] == [1, 2, 5]
         assert len(rig.refusals) == 1
+
+
+async def test_stream_that_outlives_its_server_logs_no_error(tmp_path, caplog):
+    """On a busy host, a server can stop before gRPC has cancelled the handlers of its open streams."""
+    has_started = asyncio.Event()
+    has_stopped = asyncio.Event()
+    tasks = []
+
+    async def locate(keys, call):
+        tasks.append(asyncio.current_task())
+        has_started.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await has_stopped.wait()
+        await has_stopped.wait()
+        return ()
+
+    server = await rpc.new_server([[(api.LOCATE_IN_TURN, locate)]])
+    client = GrpcDirectory(rpc.bind(server, f"unix:{tmp_path}/d.sock"), 60, keeps_stream=True)
+    await server.start()
+    lookup = asyncio.create_task(client.locate([KEY]))
+    await has_started.wait()
+    await server.stop(None)
+    has_stopped.set()
+    await asyncio.wait(tasks)
+    with pytest.raises(PeerUnavailableError):
+        await lookup
+    await client.close()
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
