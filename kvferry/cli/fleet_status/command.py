@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToDict
 
 from kvferry.cli.admin_client import AdminClient, RouterApi
 from kvferry.cli.blocks.tables import new_console
-from kvferry.cli.fleet_status.snapshot import Health, Snapshot
+from kvferry.cli.fleet_status.snapshot import Snapshot
 from kvferry.cli.fleet_status.tables import print_snapshot
 from kvferry.config.status import StatusConfig
 from kvferry.launch.status import EXIT_FAILED
@@ -20,13 +20,13 @@ _EARLIER_ROUTER = "The router that has responded runs an earlier release, so thi
 
 
 def run(config: StatusConfig) -> int:
-    """Return 0 if the fleet is healthy, and otherwise 1. Raises KvferryError if the router is unreachable or refuses the key."""
+    """Return 1 if something is wrong, and otherwise 0. Raises KvferryError if the router is unreachable or refuses the key."""
     snapshot = asyncio.run(_fetch(config))
     if config.json:
         print(_encode(snapshot))
     else:
         print_snapshot(new_console(), snapshot)
-    return 0 if snapshot.health is Health.HEALTHY else EXIT_FAILED
+    return 0 if snapshot.health.is_good else EXIT_FAILED
 
 
 async def _fetch(config: StatusConfig) -> Snapshot:

@@ -11,9 +11,15 @@ from kvferry.proto import admin_pb2 as pb
 
 class Health(Enum):
     HEALTHY = "Healthy"
+    OBSERVING = "Only observing"
     DEGRADED = "Degraded"
     FAILING = "Failing"
     NOT_SERVING = "Not serving"
+
+    @property
+    def is_good(self) -> bool:
+        """Whether nothing is known to be wrong. A router may be meant only to observe, while another one has the traffic."""
+        return self in (Health.HEALTHY, Health.OBSERVING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +33,13 @@ class Snapshot:
         """What clients get, by the rule of the dashboard's ``assessHealth``."""
         cluster = self.cluster
         # Earlier routers do not report `serving`. A router that only observes KV stores is whole without serving.
-        if not (cluster.serving or cluster.ready or cluster.whole):
+        is_serving = cluster.serving or cluster.ready
+        if not (is_serving or cluster.whole):
             return Health.NOT_SERVING
         felt = [warning for warning in cluster.warnings if warning.affects_clients]
         if any(warning.severity == "error" for warning in felt):
             return Health.FAILING
         is_whole = cluster.whole and all(instance.state == "ready" for instance in self.instances)
-        return Health.HEALTHY if is_whole and not felt else Health.DEGRADED
+        if felt or not is_whole:
+            return Health.DEGRADED
+        return Health.HEALTHY if is_serving else Health.OBSERVING

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from kvferry.cli.blocks.tables import ago, new_table
-from kvferry.cli.fleet_status.snapshot import Health, Snapshot
+from kvferry.cli.fleet_status.snapshot import Snapshot
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
 from kvferry.proto import admin_pb2 as pb
@@ -15,6 +15,10 @@ from kvferry.router.admin.latency import Histogram
 
 _MAX_ROWS = 20
 _MAX_NAMES = 3
+_OBSERVING = (
+    "This router answers every request with 503, because no engine has announced a URL to it. If it should serve them, "
+    "set each sidecar's engine_url, or list the engines in --prefill and --decode."
+)
 
 
 def print_snapshot(console: Console, snapshot: Snapshot) -> None:
@@ -30,8 +34,10 @@ def _print_headline(console: Console, snapshot: Snapshot) -> None:
     num_ready = sum(instance.state == "ready" for instance in snapshot.instances)
     instances = format_count(len(snapshot.instances), "instance")
     requests = format_count(snapshot.cluster.num_requests_running, "request")
-    health = styled(f"{snapshot.health.value}:", "bold green" if snapshot.health is Health.HEALTHY else "bold red")
+    health = styled(f"{snapshot.health.value}:", "bold green" if snapshot.health.is_good else "bold red")
     console.print(health, f"{num_ready} of {instances} ready, {requests} running")
+    if snapshot.cluster.whole and not (snapshot.cluster.serving or snapshot.cluster.ready):
+        console.print(_OBSERVING)
 
 
 def _print_instances(console: Console, instances: Sequence[pb.Instance]) -> None:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 
+from kvferry.cli import main
 from kvferry.config import Common, DaemonConfig
 from kvferry.control import Acquire, OpenRank
 from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
@@ -50,6 +51,27 @@ async def test_router_that_only_hosts_the_directory_lists_instances_and_handoffs
         assert (await fleet.admin("GetLinks"))["matrix"]["instances"] == ["d", "p"]
         assert (await fleet.http.get("/ready")).json()["directory_only"]
         assert 'kvferry_nodes{role="decode",state="ready"} 1' in await fleet.cluster.metrics()
+
+
+@pytest.mark.parametrize("options", [{"engine_url": "none"}, {}], ids=["engine without a URL", "store alone"])
+async def test_router_that_can_serve_no_instance_is_never_healthy(tmp_path, capsys, options):
+    async def read_status():
+        exit_code = await asyncio.to_thread(main, ["status", f"--router={fleet.cluster.url}"])
+        return exit_code, " ".join(capsys.readouterr().out.split())
+
+    async def is_failing():
+        exit_code, text = await read_status()
+        return exit_code == 1 and text.startswith("Failing:")
+
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", is_announced=False, **options)
+        exit_code, text = await read_status()
+        assert (exit_code, text.partition(":")[0]) == (0, "Only observing")
+        assert "answers every request with 503" in text
+
+        for _ in range(3):
+            assert (await fleet.http.post("/v1/completions", json={"model": "m", "prompt": "a"})).status_code == 503
+        await eventually(is_failing, "the refused requests are reported")
 
 
 async def test_prefix_search_tokenizes_text_locally_if_the_engine_has_no_url(tmp_path, capsys):

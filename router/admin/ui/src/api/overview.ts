@@ -5,11 +5,13 @@ import type { BlockCounts, GetClusterResponse, Instance, Link } from "./schema";
 
 /** Sums up what clients get. A router that only observes KV stores is whole without being ready. */
 export function assessHealth(cluster: GetClusterResponse | undefined, instances: Instance[]): { label: string; tone: Tone } {
-  if (!cluster?.serving && !cluster?.ready && !cluster?.whole) return { label: "Not serving", tone: "bad" };
+  const isServing = cluster?.serving || cluster?.ready;
+  if (!cluster || !(isServing || cluster.whole)) return { label: "Not serving", tone: "bad" };
   const felt = cluster.warnings.filter(({ affectsClients }) => affectsClients);
   if (felt.some(({ severity }) => severity === "error")) return { label: "Failing", tone: "bad" };
   const isWhole = cluster.whole && instances.every(({ state }) => state === "ready");
-  return isWhole && felt.length === 0 ? { label: "Healthy", tone: "good" } : { label: "Degraded", tone: "bad" };
+  if (!isWhole || felt.length > 0) return { label: "Degraded", tone: "bad" };
+  return isServing ? { label: "Healthy", tone: "good" } : { label: "Only observing", tone: "info" };
 }
 
 /** The data that the shell polls once for all views. */
