@@ -178,7 +178,7 @@ def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
     validate_abort(request)
     if len(targets) == 1 and request.token_ids and targets[0].is_sglang and not instances[0].role.prefills:
         raise InvalidRequestError("instances: an SGLang decode instance cannot serve a prompt alone", field="instances")
-    if len(targets) == 2 and not can_hand_off(Pair(*instances)):
+    if len(targets) == 2 and not (can_hand_off(Pair(*instances)) or _is_served_alone(Pair(*instances))):
         raise InvalidRequestError("instances: must be a prefill instance and a compatible decode instance", field="instances")
     if request.keep_sketch and len(targets) != 1:
         raise InvalidRequestError("keep_sketch: needs exactly one instance", field="keep_sketch")
@@ -204,16 +204,24 @@ def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target]
     if destination is None or len(targets) != 2 or not request.max_output_tokens:
         raise InvalidRequestError("interruption: needs a pair, a destination and max_output_tokens", field="interruption")
     pair = build_pair(targets[0], destination)
-    if not (can_hand_off(pair) or (pair.is_aggregated and pair.decode.role.decodes)):
+    is_within_pool = pair.prefill.serves_alone and pair.decode.serves_alone and pair.model in pair.prefill.models
+    if not (can_hand_off(pair) or is_within_pool or (pair.is_aggregated and pair.decode.role.decodes)):
         raise InvalidRequestError("destination: must be a compatible decode instance", field="destination")
     if request.interruption == "move" and destination.monitor is targets[1].monitor:
         raise InvalidRequestError("destination: a move needs another decode instance", field="destination")
+
+
+def _is_served_alone(pair: Pair) -> bool:
+    """A plain SGLang server is named twice to run a prompt as a client's request would run."""
+    return pair.is_aggregated and pair.decode.serves_alone
 
 
 def can_hand_off(pair: Pair) -> bool:
     ours = pair.prefill.kv_format
     theirs = pair.decode.kv_format
     has_roles = pair.prefill.role.prefills and pair.decode.role.decodes and not pair.is_aggregated
+    if pair.prefill.serves_alone or pair.decode.serves_alone:
+        return False
     return has_roles and pair.model in pair.prefill.models and ours.engine == theirs.engine and not ours.find_mismatch(theirs)
 
 

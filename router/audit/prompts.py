@@ -64,6 +64,9 @@ class Rehearsal:
 
     def __init__(self, auditor: Auditor, route: Sequence[Target], destination: Target, body: Mapping[str, Any]) -> None:
         self._prefill, self._decode = route
+        self._is_alone = destination.monitor.instance.serves_alone
+        if self._is_alone:
+            self._prefill = destination
         self._destination = destination
         self._backend = auditor.find_backend(self._decode.monitor.instance.name)
         self._order = auditor.create_mark(Action.SKETCH)
@@ -85,14 +88,14 @@ class Rehearsal:
         return await self._collect(self._prefill)
 
     async def move(self) -> list[Served]:
-        is_sglang = self._decode.is_sglang
+        is_sglang = self._decode.is_sglang and not self._is_alone
         if is_sglang:  # The running request itself sends the KV there. vLLM gets a prefill request for that.
             self._first_mark.fields = self._order.fields
         move = await self._stream_until_moved(self._prefill if is_sglang else self._destination)
         if move and move.error:
             raise NoWorkersError("the request stayed", why=f"{move.error.what}: {move.error.why}".removesuffix(": "))
         if not is_sglang:
-            return await self._collect(self._decode)
+            return await self._collect(self._destination if self._is_alone else self._decode)
         has_offer = move is not None and move.offer is not None
         unused = self._prefill if has_offer else self._decode
         await unused.collect(self._order.id)  # It would keep its sketch for minutes.

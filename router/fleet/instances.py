@@ -26,7 +26,11 @@ _WITHOUT_DRAFTER = f"--speculative-algorithm={NO_DRAFTER}"
 
 @dataclass(frozen=True, slots=True)
 class KvFormat:
-    """A compatibility class: what the router knows about an instance's KV. Unknown properties match anything."""
+    """A compatibility class: what the router knows about an instance's KV. Unknown properties match anything.
+
+    Attributes:
+        is_local: The KV takes part in no hand-off, as that of an SGLang server without ``--disaggregation-mode``.
+    """
 
     fingerprint: Fingerprint | None = None
     layout: Layout | None = None
@@ -35,6 +39,7 @@ class KvFormat:
     kv_settings: tuple[str, ...] = ()
     target_format: HandoffFormat | None = None
     resharded_format: HandoffFormat | None = None
+    is_local: bool = False
 
     def find_mismatch(self, other: KvFormat, what: str = "") -> KvferryError | None:
         """Return an error that starts with ``what`` and lists the differences, or None if a hand-off can work."""
@@ -42,7 +47,7 @@ class KvFormat:
 
     def can_move_to(self, other: KvFormat) -> bool:
         """Return whether a running request's KV fits another instance. Unlike a hand-off, a move cannot omit a drafter's."""
-        return self._compare(other, "") is None
+        return not (self.is_local or other.is_local) and self._compare(other, "") is None
 
     def _adapt_to(self, other: KvFormat) -> KvFormat:
         """Return the format in which this instance receives KV from ``other``."""
@@ -132,6 +137,11 @@ class Instance:
 
     def shares_nvlink(self, other: Instance) -> bool:
         return bool(self.nvlink_domain) and self.nvlink_domain == other.nvlink_domain
+
+    @property
+    def serves_alone(self) -> bool:
+        """Whether it serves whole requests, and is never paired with another instance."""
+        return self.kv_format.is_local
 
     @property
     def worker(self) -> WorkerInfo:

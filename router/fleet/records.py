@@ -132,11 +132,24 @@ class RecordIndex:
     def find(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
         return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((engine, name, side), {}).items()]
 
+    def find_pairable(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
+        """Return what :meth:`find` does, without the instances that serve alone."""
+        return [(kv_format, group) for kv_format, group in self.find(engine, model, side) if not kv_format.is_local]
+
     def find_classes(self, engine: str, model: str) -> list[tuple[Iterable[Record], Iterable[Record]]]:
-        """Return the prefill and the decode records of each compatible combination of formats. The result is cached."""
+        """Return the prefill and the decode records of each compatible combination of formats. The result is cached.
+
+        The instances that serve alone form one more class, in which they are on both sides.
+        """
         if (classes := self._classes.get((engine, model))) is None:
-            pairs = product(self.find(engine, model, 0), self.find(engine, model, 1))
+            pairs = product(self.find_pairable(engine, model, 0), self.find_pairable(engine, model, 1))
             classes = [(one.values(), other.values()) for (ours, one), (theirs, other) in pairs if not ours.find_mismatch(theirs)]
+            alone: list[Record] = []
+            for kv_format, group in self.find(engine, model, 1):
+                if kv_format.is_local:
+                    alone += group.values()
+            if alone:
+                classes.append((alone, alone))
             if (engine, model, 0) in self.groups or (engine, model, 1) in self.groups:  # A client can name any model.
                 self._classes[engine, model] = classes
         return classes

@@ -335,7 +335,7 @@ class Registry:
         found: dict[tuple[str, str], Incompatible] = {}
         for engine, model in [(engine, model) for engine, model, side in self._table.listed.groups if side == _DECODE]:
             for (ours, prefills), (theirs, decodes) in product(
-                *(self._table.listed.find(engine, model, side) for side in _SIDES)
+                *(self._table.listed.find_pairable(engine, model, side) for side in _SIDES)
             ):
                 if ours.find_mismatch(theirs):
                     for one, other in (*product(prefills, list(decodes)[:1]), *product(list(prefills)[:1], decodes)):
@@ -350,6 +350,8 @@ class Registry:
         """
         error = None
         prefills, decodes = (self._sample_live(model, engine, side, excluded) for side in _SIDES)
+        if any(each.is_local for each in decodes):
+            return None
         for (ours, one), (theirs, other) in product(prefills.items(), decodes.items()):
             if not (error := ours.find_mismatch(theirs, _INCOMPATIBLE.format(one, other))):
                 break

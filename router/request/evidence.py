@@ -66,7 +66,7 @@ class Evidence:
         """Count a timeout against the instances that the request was waiting for."""
         # Side 0 is the prefill instance and side 1 is the decode instance. With ``needs_handoff``, as in SGLang, a prefill
         # timeout counts against both, because the prefill cannot start until the decode instance has allocated KV blocks.
-        sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff else (0,)
+        sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff and not pair.is_aggregated else (0,)
         for side in sides:
             name = pair.key[side]
             if self._registry.is_engine_paused(name):

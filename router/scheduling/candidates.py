@@ -101,11 +101,14 @@ def find_usable(registry: Registry, demand: Demand, failures: Failures, now: flo
         if available := _prefer_available(prefills, 0, {*failures.decodes, *failures.excluded}, suspended, now):
             yield [Candidates((), available, allows_local=True)]
         return
-    if demand.sibling_prefill:
+    if demand.sibling_prefill and not demand.aggregated:
         others = set(registry.list_ready(demand.model, demand.engine, side=0)) - {demand.sibling_prefill}
         yield _combine(registry, demand, failures, suspended | failures.pairs, suspended | others, now, now)
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
         yield from _find_pairs(registry, demand, failures, suspended, now)
+    elif demand.needs_handoff:  # No pair may take it, but an instance that serves alone can.
+        for classes in _find_pairs(registry, demand, failures, suspended, now):
+            yield [each for each in classes if not each.prefills]
     if demand.needs_handoff:
         return
     if registry.is_changing(demand.model, demand.engine, now) and not registry.serves(demand.model, demand.engine):
@@ -148,7 +151,7 @@ def _find_pairs(
         no_prefills = {*failures.prefills, *failures.excluded}
         no_decodes = {*failures.decodes, *failures.excluded}
         yield [
-            Candidates(prefills, decodes, allows_local=False)
+            _build_class(prefills, decodes)
             for senders, receivers in registry.find_ready(demand.model, demand.engine)
             if (prefills := _prefer_available(senders, 0, no_prefills, suspended, now))
             and (decodes := _prefer_available(receivers, 0, no_decodes, suspended, now))
@@ -169,11 +172,22 @@ def _combine(
     num_tokens = demand.num_tokens
     excluded = failures.excluded.union(unwanted)
     for senders, receivers in registry.find_ready(demand.model, demand.engine):
-        prefills = _select(senders, num_tokens - 1, {*failures.prefills, *excluded}, now)
-        if prefills and (decodes := _select(receivers, num_tokens, {*failures.decodes, *excluded}, max_cooldown)):
+        decodes = _select(receivers, num_tokens, {*failures.decodes, *excluded}, max_cooldown)
+        if not decodes:
+            continue
+        if decodes[0].instance.serves_alone:
+            found.append(Candidates((), decodes, allows_local=True))
+        elif prefills := _select(senders, num_tokens - 1, {*failures.prefills, *excluded}, now):
             allows_local = decodes[0].instance.standalone and not demand.needs_handoff
             found.append(Candidates(prefills, decodes, allows_local, registry, num_tokens, avoided))
     return found
+
+
+def _build_class(prefills: Sequence[Record], decodes: Sequence[Record]) -> Candidates:
+    """Return the candidates of a request that decode instances cannot prefill."""
+    if decodes[0].instance.serves_alone:
+        return Candidates((), decodes, allows_local=True)
+    return Candidates(prefills, decodes, allows_local=False)
 
 
 def _prefer_available(

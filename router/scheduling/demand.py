@@ -25,7 +25,8 @@ class Demand:
         hit_weight: The number of in-flight requests that a full hit on the prefill instance outweighs.
         aggregated: The request cannot be split.
         only: The one instance that can serve the request, if it depends on state there.
-        needs_handoff: The decode instances cannot prefill, so a pair that recently failed is the last resort.
+        needs_handoff: Instances of the role decode cannot prefill, so a pair that recently failed is the last resort. An
+            instance that serves alone can still take it.
         prompt_tokens: The prompt's length, or 0 if the router has not tokenized it.
         prompt_bytes: The size of its text, from which an unknown length is estimated.
         stored_ratios: The fraction of the prompt that others can fetch from each instance's KV store.

@@ -189,13 +189,16 @@ def approximate(value):
 
 @contextlib.asynccontextmanager
 async def cutting(prefill, decode, **options):
-    """Yield a router whose decode instances are ``decode`` behind a cutter, and that cutter."""
+    """Yield a router whose decode instances are ``decode`` behind a cutter, and that cutter.
+
+    Without ``prefill``, they have both roles.
+    """
     # Engines compile samplers on first use.
     cutter = Cutter(decode, has_plugin=True)
     options = {"stall_timeout": 300, **options}
     async with (
         cutter.listening(3) as urls,
-        cluster.serving([], prefill=(prefill,), decode=urls, **options) as router,
+        cluster.serving([], prefill=(prefill,) if prefill else urls, decode=urls, **options) as router,
     ):
         yield router, cutter
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.support.checks import PAGE_BYTES, PROMPTS, read_tokens
-from tests.sglang.support.servers import AGENT_FLAGS, PYTHON, Servers
+from tests.sglang.support.servers import AGENT_FLAGS, PYTHON, Servers, wait_for_instances
 from tests.support.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.support.models import tiny_moe
 
@@ -33,21 +33,76 @@ def servers(tmp_path_factory, model):
 
 
 @pytest.fixture(scope="session")
-def fleet(tmp_path_factory, model):
+def reference(tmp_path_factory, model):
+    """A server without kvferry, which may still be starting."""
+    with Servers(tmp_path_factory.mktemp("single"), model) as servers:
+        yield servers.start_sglang("single")
+
+
+@pytest.fixture(scope="session")
+def fleet(tmp_path_factory, model, reference):
     """A router over a discovered pair, and a single server's tokens for PROMPTS. Tests leave it healthy.
 
     Chunks and staging pools are small, so that long prompts move in several parts.
     """
     with Servers(tmp_path_factory.mktemp("fleet"), model) as servers:
         router = servers.start_router("router")
-        single = servers.start_sglang("single")
         options = {"router": router, "KVFERRY_STAGING_BYTES": str(32 * PAGE_BYTES)}
         prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)
         decode = servers.start_instance("decode", "decode", **options)
-        expected = read_tokens(single.wait().generate(PROMPTS))
+        expected = read_tokens(reference.wait().generate(PROMPTS))
         yield SimpleNamespace(
-            prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), single=single, expected=expected
+            prefill=prefill.wait(),
+            decode=decode.wait(),
+            instances=[prefill, decode],
+            router=router.wait(),
+            single=reference,
+            expected=expected,
         )
+
+
+@pytest.fixture(scope="session")
+def pool(tmp_path_factory, model, reference):
+    """A router over two discovered plain servers with stores, and a server without kvferry. Tests leave them healthy.
+
+    The second has the overlap scheduler.
+    """
+    with Servers(tmp_path_factory.mktemp("pool"), model) as servers:
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        options = {"router": router, "has_store": True, **servers.audit_options}
+        instances = [
+            servers.start_instance("s0", "both", **options),
+            servers.start_instance("s1", "both", overlaps=True, **options),
+        ]
+        wait_for_instances(router, *instances)
+        yield SimpleNamespace(instances=instances, router=router, single=reference.wait(), servers=servers)
+
+
+@pytest.fixture
+def deployment(request):
+    """``fleet`` or ``pool``. The first of its ``instances`` computes prompts, and the last one decodes."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def agent_deployment(request):
+    """``agents`` or ``agent_pool``."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(scope="session")
+def agent_pool(tmp_path_factory):
+    """As ``agents``, but both ``decodes`` are plain servers with stores, and there is no ``prefill`` instance."""
+    model = add_tool_calls(tiny_llama(tmp_path_factory.mktemp("llama")))
+    with Servers(tmp_path_factory.mktemp("run"), model) as servers:
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        options = {"router": router, "has_store": True, **servers.audit_options}
+        decodes = [
+            servers.start_instance("d0", "both", *AGENT_FLAGS, "--chunked-prefill-size=64", **options),
+            servers.start_instance("d1", "both", *AGENT_FLAGS, "--incremental-streaming-output", overlaps=True, **options),
+        ]
+        wait_for_instances(router, *decodes)
+        yield SimpleNamespace(prefill=None, decodes=decodes, router=router, model=model, servers=servers)
 
 
 @pytest.fixture(scope="session")

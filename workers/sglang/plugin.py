@@ -1,6 +1,7 @@
 """The ``sglang.srt.plugins`` entry point, which adds ``--disaggregation-transfer-backend kvferry`` and a weight transport.
 
 Every SGLang process loads it. It registers those two names, and patches nothing else until the configuration selects kvferry.
+A plain server, which has no ``--disaggregation-mode``, selects it with a sidecar or the store, and can then be part of a pool.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from kvferry.workers.features import report_off
 from kvferry.workers.features.feature_set import check_core
 from kvferry.workers.features.journal import open_journal
 from kvferry.workers.features.loops import report_failing_loops
+from kvferry.workers.session.sidecar_options import read_sidecar_variable
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
 from kvferry.workers.sglang.features.places import BackendHooks, Place
@@ -69,9 +71,15 @@ def _unset_foreign_variables() -> None:
 
 def _configure(server_args: Any) -> None:
     """Install what SGLang's ``server_args`` ask for. Each process calls this several times, and before it starts others."""
+    from kvferry.workers.sglang.compat import hooks
+
     is_backend = server_args.disaggregation_transfer_backend == BACKEND
-    is_audited = server_args.disaggregation_mode != "null" and bool(read_key())
-    if not (is_backend or is_audited or _may_use_store(server_args)):
+    is_plain = server_args.disaggregation_mode == "null"
+    is_audited = not is_plain and bool(read_key())
+    may_use_store = _may_use_store(server_args)
+    is_pooled = is_plain and (is_backend or may_use_store or _has_sidecar())
+    hooks.set_pooled(is_pooled=is_pooled)
+    if not (is_backend or is_audited or is_pooled or may_use_store):
         return
     open_journal()
     report_failing_loops()
@@ -79,11 +87,18 @@ def _configure(server_args: Any) -> None:
     if getattr(server_args, "use_ray", False):
         _prepare_ray_actors(server_args)
     if is_backend:
-        _start_backend()
+        _add_backend()
+    if is_pooled:
+        _start_pooled()
+    elif is_backend:
         for handler in get_features().list_handlers(BackendHooks.on_configuration):
             handler(server_args)
     elif is_audited:
         _start_beside_other_backend()
+
+
+def _has_sidecar() -> bool:
+    return bool(os.environ.get("KVFERRY_SOCKET_DIR")) or read_sidecar_variable(os.environ) is not None
 
 
 def _may_use_store(server_args: Any) -> bool:
@@ -117,12 +132,38 @@ def _start_reports() -> None:
 
 
 @cache
-def _start_backend() -> None:
+def _start_features() -> None:
     from kvferry.workers.sglang.compat import hooks
 
     get_features().start(Place.BACKEND, None)
-    hooks.add_transfer_backend(BACKEND, _get_backend_class)
     hooks.observe_tokenizer_manager(BACKEND, _start_api_server)
+
+
+@cache
+def _add_backend() -> None:
+    from kvferry.workers.sglang.compat import hooks
+
+    _start_features()
+    hooks.add_transfer_backend(BACKEND, _get_backend_class)
+
+
+@cache
+def _start_pooled() -> None:
+    get_features().start(Place.POOL, None)
+    _start_features()
+    from kvferry.workers.sglang.compat import plain
+
+    plain.observe_schedulers(_start_plain_scheduler)
+
+
+def _start_plain_scheduler(scheduler: Any) -> None:
+    from kvferry.workers.sglang.compat import hooks
+
+    if hooks.is_pooled():
+        require_supported_sglang()
+        from kvferry.workers.sglang.startup.scheduler import join_pool
+
+        join_pool(scheduler)
 
 
 @cache

@@ -38,7 +38,7 @@ def plan_continuations(session: Session, pairs: Sequence[Pair]) -> Iterator[Job]
         arrivals = Counter[str]()
         for pair in starts:
             if check is Check.TURN:
-                label = f"{pair[0]} → {pair[1]}"
+                label = str(pair[0]) if pair[0] == pair[1] else f"{pair[0]} → {pair[1]}"
                 yield Job(check, label, partial(_check_turn, session, label, pair), num_prompts=1)
             else:
                 yield _plan_interruption(session, check, pair, arrivals)
@@ -76,6 +76,9 @@ def _plan_interruption(session: Session, check: Check, pair: Pair, arrivals: Cou
     decodes = {*session.engines[prefill].partners} & session.engines.keys()
     if session.instances[prefill].role == "both":
         decodes.add(prefill)
+    if session.serves_alone(source):
+        model = session.instances[source].model
+        decodes.update(name for name in filter(session.serves_alone, session.engines) if session.instances[name].model == model)
     if check is Check.MOVE:
         decodes.discard(source)
     # Without a trail, a stream continues as a longer prompt, which any instance can sketch.

@@ -72,14 +72,22 @@ def plan_jobs(session: Session) -> list[Job]:
         lengths = choose_lengths([session.engines[each.name] for each in pair], is_sampled=is_sampled)
         jobs.append(Job(Check.HANDOFF, route, partial(_check_pair, session, route, pair, lengths), len(lengths) + 1))
     jobs += _plan_store_jobs(session, dict(pairs))
+    pairs = [*pairs, *_list_plain_routes(session)]
     jobs += plan_continuations(session, [pair for pair in pairs if not session.is_reference(pair[0].name)])
-    groups: dict[tuple[str, bool], list[tuple[Endpoint, Endpoint]]] = {}
+    groups: dict[tuple[str, bool, bool], list[tuple[Endpoint, Endpoint]]] = {}
     for prefill, decode in pairs:
-        kind = session.instances[decode.name].model, session.is_reference(decode.name)
+        kind = session.instances[decode.name].model, session.is_reference(decode.name), session.serves_alone(decode.name)
         groups.setdefault(kind, []).append((prefill, decode))
-    for (model, _), serving in groups.items():
+    for (model, *_), serving in groups.items():
         jobs.append(Job(Check.LOAD, model, partial(_check_load, session, model, serving), NUM_LOAD_PROMPTS + _NUM_ABORTS))
     return jobs
+
+
+def _list_plain_routes(session: Session) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Yield each rank of a plain SGLang server as a pair with itself."""
+    for name in filter(session.serves_alone, session.engines):
+        for rank in range(session.engines[name].num_dp_ranks):
+            yield Endpoint(name, rank), Endpoint(name, rank)
 
 
 def list_unplanned(session: Session, jobs: Sequence[Job]) -> list[Row]:
@@ -271,4 +279,5 @@ async def _check_load(session: Session, model: str, pairs: Sequence[Sequence[End
     answers = await asyncio.gather(*map(send, range(NUM_LOAD_PROMPTS)))
     has_handoffs = any(was_loaded(each, origin.instance, "hand-off") for each in answers for origin in each.origins[-1:])
     judge = judge_outputs if session.is_reference(name) else judge_route
-    return [judge(Check.LOAD.value, model, answers, "" if has_handoffs else "no request was handed off")]
+    missed = "" if has_handoffs or session.serves_alone(name) else "no request was handed off"
+    return [judge(Check.LOAD.value, model, answers, missed)]

@@ -83,6 +83,11 @@ class Session:
         """Return whether an instance runs the reference engine, on which only the outputs after hand-offs are compared."""
         return self.instances[name].engine == "reference"
 
+    def serves_alone(self, name: str) -> bool:
+        """Return whether an instance is a plain SGLang server, which hands nothing off."""
+        instance = self.instances[name]
+        return instance.engine == "sglang" and instance.role == "both"
+
     def list_tiers(self, name: str) -> set[str]:
         return {each.tier for each in self.instances[name].tiers}
 

@@ -31,7 +31,7 @@ from kvferry.kvstore.numa import NumaNode
 from kvferry.kvstore.pool.key_links import RankGroup
 from kvferry.kvstore.progress import Progress
 from kvferry.node import EngineInfo, NodeInfo
-from kvferry.types import Eviction
+from kvferry.types import Eviction, Role
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.erasing.objects import BucketFloors
@@ -145,12 +145,15 @@ class PoolOpener:
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
-        if rank.rank or not (config.role or config.engine_url):
+        is_routed = bool(config.role or config.engine_url)
+        # A plain SGLang server attaches even if it only uses the store. Listing it without a URL shows that it is not starting.
+        is_plain = rank.kind == "sglang" and worker.role is Role.BOTH and not rank.dp_rank
+        if rank.rank or not (is_routed or is_plain):
             # Only the sidecar of an engine's first rank advertises that engine to the routers. For the other ranks, set the
             # directory entry's ``sidecar`` field, which tells routers that the pool belongs to an engine listed elsewhere. They
             # would otherwise take it for a separate instance that is still starting.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
-        url = config.engine_url or _DEFAULT_ENGINE_PORT
+        url = (config.engine_url or _DEFAULT_ENGINE_PORT) if is_routed else NO_ENGINE_URL
         if url == NO_ENGINE_URL:
             url = ""
         elif url.isdecimal():

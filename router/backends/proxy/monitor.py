@@ -29,7 +29,7 @@ from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import EngineCache
-from kvferry.router.fleet.instances import ANY_MODEL, VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.ranks import RankLoads
@@ -46,6 +46,11 @@ _FEED_RETRY_SECONDS = 600.0
 _MAX_URGENT_CHECKS = 4
 _MAX_SMALL_FLEET = 64
 _LARGE_FLEET_MODELS_SECONDS = 10.0
+
+
+def _is_local(engine: str, role: Role) -> bool:
+    """An SGLang server that both prefills and decodes has no transfer backend."""
+    return engine == SGLANG and role is Role.BOTH
 
 
 class ProxyMonitor:
@@ -88,7 +93,9 @@ class ProxyMonitor:
         self, client: Client, role: Role, engine: str, *, catalog: Catalog, clock: Clock, registry: Registry, scheduler: Scheduler
     ) -> None:
         self.client = client
-        self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine), standalone=True)
+        self.instance = Instance(
+            client.name, role, kv_format=KvFormat(engine=engine, is_local=_is_local(engine, role)), standalone=True
+        )
         self.adapters: list[str] = []
         self.adapter_paths: dict[str, str] = {}
         self.max_adapters = math.inf
@@ -139,7 +146,7 @@ class ProxyMonitor:
         if node is not self.instance.node and node != self.instance.node:
             kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
             kv_format = replace(kv_format, kv_settings=worker.kv_settings, target_format=worker.target_format)
-            kv_format = replace(kv_format, resharded_format=worker.resharded_format)
+            kv_format = replace(kv_format, resharded_format=worker.resharded_format, is_local=_is_local(kv_format.engine, role))
             models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
             domain = worker.nvlink_domain if worker.device_path in (DevicePath.AUTO.value, DevicePath.NIXL.value) else ""
             self._update(node=node, role=role, kv_format=kv_format, models=models, rack=node.rack, nvlink_domain=domain)

@@ -155,7 +155,8 @@ class Precheck:
         renderer = (Renderer if has_plugin else TokenizeRenderer)(monitor.client, call.path, call.headers)
         if not renderer.supports(call.body):
             return self._expects_overflow(demand, monitor)
-        if self._is_sglang and demand.num_media:  # Its rendered prompt would lack their tokens.
+        # SGLang's rendered prompt lacks the tokens of media. An instance that serves alone would run a valid request.
+        if self._is_sglang and demand.num_media and not monitor.instance.serves_alone:
             return True
         prompts = await renderer.render(call.body)
         if prompts is None:

@@ -37,7 +37,7 @@ class SglangBackend(ProxyBackend[Monitor]):
         self._report_stall = cluster.report_stall
         self._running = cluster.running
         super().__init__(cluster, config, session)
-        # Every request is handed off, so no policy has a choice with one instance per role.
+        # A request is never split by choice, so no policy has a choice with one instance per role.
         self.prefixes = PrefixFinder(
             is_predictive=False,
             engine=SGLANG,

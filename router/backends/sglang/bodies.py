@@ -51,7 +51,7 @@ def sanitize(body: dict[str, Any], *, is_confined: bool) -> None:
     for name in [name for name in body if _ROUTING_FIELD.fullmatch(name) or (is_confined and name in _UNSALTED_FIELDS)]:
         del body[name]
     for name in filter(body.get, _STATEFUL_FIELDS):
-        why = "the two instances share no state"
+        why = "instances share no state"
         raise InvalidRequestError(f"{name}: is not supported with SGLang", why=why, hint=_STATEFUL_FIELDS[name], field=name)
 
 
@@ -70,6 +70,12 @@ def add_order(path: str, body: Mapping[str, Any], order: Mapping[str, Any], room
 def select_ids(body: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields with which a client has named its request."""
     return {name: body[name] for name in _ID_FIELDS if name in body}
+
+
+def build_whole(body: Mapping[str, Any], room: int | None, *, is_retry: bool) -> Outgoing:
+    """Return the body for an instance that serves alone. It needs a ``room`` only to accept an audit's order."""
+    fields = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
+    return splice(fields if room is None else fields | {"bootstrap_room": room})
 
 
 def build_pair(

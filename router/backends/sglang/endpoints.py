@@ -14,7 +14,7 @@ from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import Call
-from kvferry.router.backends.sglang import abort_route, bodies, health, samples, token_outputs
+from kvferry.router.backends.sglang import abort_route, bodies, health, samples
 from kvferry.router.backends.sglang.backend import ABORT_PATH, SglangBackend
 from kvferry.router.backends.sglang.fanout import Fanout
 from kvferry.router.backends.sglang.named_ranks import RANK
@@ -85,7 +85,6 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[list[Mapping[str,
     names = abort_route.name_request(path, body)
     is_confined = exchange.principal.tenant is not None
     bodies.sanitize(body, is_confined=is_confined)
-    token_outputs.check(path, body)
     if RANK_HEADER in exchange.headers and path in SPLIT_PATHS:  # As a header, it would override the field on both instances.
         body[RANK] = exchange.headers[RANK_HEADER]
     salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))

@@ -43,6 +43,7 @@ _ABORT_SECONDS = 2.0
 _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
 _DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
+_PLAIN_MODE = "null"
 _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
 # The other reasons for which /ready returns 503. Only the plug-in tells them apart: a /health during a pause would time out, and
 # leave the instance marked as unhealthy.
@@ -242,10 +243,7 @@ class Monitor(ProxyMonitor):
 
     async def _read_settings(self) -> None:
         info = await self._get("/server_info")
-        role = self.instance.role.value
-        if (mode := info["disaggregation_mode"]) != role:
-            why = f"its --disaggregation-mode is {mode}"
-            raise WrongRoleError(f"the instance cannot have the role {role}", where=self._where, why=why)
+        self._check_role(info["disaggregation_mode"])
         self.bootstrap_port = int(info["disaggregation_bootstrap_port"])
         self.cache.block_tokens = int(info["page_size"])
         self._model = str(info["served_model_name"])
@@ -267,6 +265,14 @@ class Monitor(ProxyMonitor):
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._publishers = self._list_publishers(info)
+
+    def _check_role(self, mode: str) -> None:
+        role = self.instance.role
+        if mode == (_PLAIN_MODE if role is Role.BOTH else role.value):
+            return
+        why = f"its --disaggregation-mode is {mode}"
+        hint = "List it in both --prefill and --decode, and give its sidecar no --role." if mode == _PLAIN_MODE else ""
+        raise WrongRoleError(f"the instance cannot have the role {role.value}", where=self._where, why=why, hint=hint)
 
     def _follow_cache(self) -> None:
         if not (self.has_prefix_cache and self._follow_feed(self.num_ranks)):

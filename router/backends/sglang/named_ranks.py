@@ -36,6 +36,11 @@ def resolve_decode(body: Mapping[str, Any], num_ranks: int) -> int | None:
     return _read(body, RANK, num_ranks) if num_ranks > 1 else None
 
 
+def resolve_alone(body: Mapping[str, Any], num_ranks: int) -> int | None:
+    """Return the named rank of a plain server. Raises InvalidRequestError."""
+    return _read(body, RANK, num_ranks)
+
+
 def _read(body: Mapping[str, Any], name: str, num_ranks: int) -> int | None:
     if (value := body.get(name)) is None:
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvferry.router.backends.proxy.refused_routes import ASK_EACH_INSTANCE, Refusal
 
-_USE_PLAIN_SERVER = "Send it to an SGLang server without --disaggregation-mode."
+_USE_PLAIN_SERVER = "Send it directly to an SGLang server without --disaggregation-mode."
 
 REFUSALS = (
     Refusal(
@@ -50,7 +50,7 @@ REFUSALS = (
     ),
     Refusal(
         paths=("/open_session", "/close_session", "/v1/responses/{id}", "/v1/responses/{id}/cancel"),
-        why="SGLang's prefill and decode instances share no sessions, and store no responses",
+        why="SGLang's instances share no sessions and no stored responses",
         hint="Send the whole conversation in each request; its prefix is cached.",
     ),
     Refusal(

@@ -52,7 +52,7 @@ _UNRECORDED_OUTPUTS = (token_outputs.HIDDEN_STATES, token_outputs.ROUTED_EXPERTS
 
 
 class SglangRequest(ProxyRequest[SglangBackend]):
-    """A request that needs a pair if it generates tokens, because SGLang's decode instances cannot prefill.
+    """A request that needs a pair or a plain server if it generates tokens, because SGLang's decode instances cannot prefill.
 
     Attributes:
         prefill_output: What completes the output of the current attempt, if the request needs that.
@@ -90,14 +90,16 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         registry = self._backend.registry
         if self._model == self.call.body.get("model"):  # The adapter in MODEL:ADAPTER must exist.
             self.model = self._model = await self._backend.resolve_unlisted(self._model, self.call.headers)
+        needs_plain_server = self._needs_plain_server()
         if splits:
             await self._hash_prompt(self.call.body)
         hits = await self._estimate_hits()
         if splits and not (self.is_resumed or registry.serves(self._model, SGLANG) or registry.is_away(self._model)):
             may_be_listed = registry.has_instances(self._model) or registry.serves(ANY_MODEL, SGLANG)
+            may_be_listed = may_be_listed or registry.is_absent(self._model)
             if not may_be_listed and self._model != ANY_MODEL:
                 raise self._backend.catalog.explain_unknown(self._model)
-        demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
+        demand = replace(self._build_demand(hits, aggregated=needs_plain_server or not splits), needs_handoff=splits)
         if self.call.path in SCORING_PATHS:
             return replace(demand, is_prefill_only=True, prompt_bytes=self.call.size)
         if sibling := self._find_sibling_prefill():
@@ -109,6 +111,16 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             return self._add_homes(demand)
         refined = await prefixes.refine(self._backend, demand, self.call)
         return self._add_homes(refined, is_looked_up=refined is not demand)
+
+    def _needs_plain_server(self) -> bool:
+        """Return whether no pair can produce the request's output. Raises InvalidRequestError if the model has only pairs."""
+        try:
+            token_outputs.check(self.call.path, self.call.body)
+        except InvalidRequestError:
+            if any(each.instance.serves_alone for each in self._backend.registry.find_standalone(self._model, SGLANG)):
+                return True
+            raise
+        return False
 
     def _find_sibling_prefill(self) -> str | None:
         """Return the instance that caches the prompt because it has prefilled the first sample, if any."""
@@ -133,13 +145,17 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if is_set(call.body, token_outputs.ROUTED_EXPERTS) and prefill.returns_experts != decode.returns_experts:
             why = f"of the instances {pair}, only one has --enable-return-routed-experts"
             raise token_outputs.make_refusal(token_outputs.ROUTED_EXPERTS, why, hint="Start all instances with it.")
-        if pair.is_aggregated:
+        if pair.decode.serves_alone:
+            attempt.named = {pair.decode.name: named_ranks.resolve_alone(call.body, decode.num_ranks)}
+            self.prefill_output = None
+        elif pair.is_aggregated:
             attempt.named = {pair.decode.name: named_ranks.resolve_decode(call.body, decode.num_ranks)}
         else:
             named = named_ranks.resolve(call.body, prefill.num_ranks, decode.num_ranks)
             attempt.named = dict(zip(pair.key, named, strict=True))
             self.bootstrap = (prefill.bootstrap_host, prefill.bootstrap_port)
-        if self.may_follow and not prefill.has_prefix_cache:
+        # A plain server does not report the end of a prefill. The other samples queue behind this one, and then hit its cache.
+        if self.may_follow and (pair.decode.serves_alone or not prefill.has_prefix_cache):
             self.may_follow.set()
         if self.first_sample and not self.visited and pair.prefill.name == self._find_sibling_prefill():
             name = pair.prefill.name
@@ -199,7 +215,10 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._request.misses.note_prefill(answer)
 
     async def decode(self) -> Ending | None:
-        if self._offer and self._pair.is_aggregated:
+        if self._pair.decode.serves_alone and self._call.path in SPLIT_PATHS:
+            await self.reserve()  # An attempt without a hand-off has no separate step for that.
+            self._decode_body = self._build_whole_body()
+        elif self._offer and self._pair.is_aggregated:
             _, self._decode_body = self._build_bodies()
         try:
             with _attribute_to_pair():
@@ -276,6 +295,14 @@ class _Attempt(ProxyAttempt[Monitor]):
         host, port = self._sglang_request.bootstrap
         return bodies.build_pair({**common, **self._encoded}, host, port, self._room, is_retry=omits_id, decode_fields=fields)
 
+    def _build_whole_body(self) -> Outgoing:
+        body, fields = self._name_ranks()
+        room = None
+        if self._call.audit and self._call.audit.fields:
+            room = self._room
+            body = bodies.add_order(self._call.path, body, self._call.audit.fields, room)
+        return bodies.build_whole({**body, **self._encoded, **fields}, room, is_retry=not self._accepts_id(self._decode))
+
     def _accepts_id(self, name: str) -> bool:
         """Return whether an instance can get the client's request ID. Without the plug-in, SGLang refuses one that is in use."""
         return name not in self._revisited or Feature.PROOF in self._monitors[name].features
@@ -283,7 +310,9 @@ class _Attempt(ProxyAttempt[Monitor]):
     def _name_ranks(self) -> tuple[Mapping[str, Any], dict[str, Any]]:
         """Return the body for both instances, and the fields for decode only."""
         body = {name: value for name, value in self._body.items() if name not in (RANK, PREFILL_RANK)}
-        body |= {**token_outputs.adapt(self._call.path, body), **self._recorder.get_fields()}
+        if not self._pair.decode.serves_alone:
+            body |= token_outputs.adapt(self._call.path, body)
+        body |= self._recorder.get_fields()
         fields = self._get_decode_fields()
         ranks = {**self.named, **self.ranks.ranks}
         prefill = None if self._pair.is_aggregated else ranks[self._prefill]

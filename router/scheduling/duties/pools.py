@@ -162,4 +162,6 @@ def _group_compatible(records: Iterable[Record]) -> list[list[Record]]:
 
 
 def _is_compatible(one: KvFormat, other: KvFormat) -> bool:
+    if one.is_local or other.is_local:
+        return one.is_local == other.is_local
     return one is other or not one.find_mismatch(other)

@@ -22,6 +22,7 @@ CONTEXTS = {
     Place.HTTP_SERVER: "ApiServer",
     Place.SCHEDULER: "Rank",
     Place.DECODE: "Rank",
+    Place.PLAIN: "Rank",
     Place.HICACHE_PREFILL: "Rank",
 }
 

@@ -30,9 +30,10 @@ from tests.fakes.agent_streams import (
 )
 from tests.fakes.cluster import eventually
 from tests.fakes.failover import Cutter
-from tests.sglang.support.checks import assert_idle, count_held, count_prefilled, open_room, read_tokens
+from tests.sglang.support.checks import assert_idle, count_held, count_prefilled, count_running, open_room, read_tokens
+from tests.sglang.support.deployments import with_agents_on_both
 from tests.sglang.support.rollouts import slowed
-from tests.sglang.support.servers import wait_until
+from tests.sglang.support.servers import wait_for_instances
 
 # Seeds need deterministic inference, which does not run on a CPU.
 CASES = {
@@ -44,18 +45,24 @@ CASES = {
 }
 
 
+def cutting_one(agents, number):
+    return cutting(agents.prefill and agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG)
+
+
+@with_agents_on_both
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
 @pytest.mark.parametrize("name", CASES)
-async def test_stream_resumes_after_a_connection_cut_at_any_event(agents, name, number):
-    async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
+async def test_stream_resumes_after_a_connection_cut_at_any_event(agent_deployment, name, number):
+    async with cutting_one(agent_deployment, number) as (router, cutter):
         await check_cuts(router.url, cutter, CASES[name])
         assert await count(router, "resumed") >= 3
 
 
+@with_agents_on_both
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
-async def test_tokens_that_are_not_streamed_to_the_client_are_still_recorded_for_failover(agents, number):
+async def test_tokens_that_are_not_streamed_to_the_client_are_still_recorded_for_failover(agent_deployment, number):
     case = build_case(CHAT, 100, stream_reasoning=False, **FEW_LETTERS)
-    async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
+    async with cutting_one(agent_deployment, number) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)
 
 
@@ -131,7 +138,9 @@ async def test_stream_is_not_retried_if_its_handoff_is_aborted(fleet, side):
     assert_idle(fleet.prefill, fleet.decode)
 
 
-async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(agents):
+@with_agents_on_both
+async def test_clients_cannot_forge_the_earlier_output_of_a_resumed_stream(agent_deployment):
+    agents = agent_deployment
     path, body = build_case(TEXT, **ONLY_BYTES)
     params = {"kvferry_earlier_output": "[[70,71]]", "kvferry_computation": "null", "kvferry_offer": "malformed"}
     forged = {"kvferry_trail": "[0,5,2,[[[70,71]]]]\n", "kvferry_prompt": "[1]", "custom_params": params}
@@ -185,14 +194,16 @@ async def test_request_migrates_with_its_kv_or_else_is_prefilled_again(agents, s
     await eventually(lambda: not any(map(count_held, agents.decodes)), "the offered KV is released", 60)
 
 
+@with_agents_on_both
 @pytest.mark.parametrize("drains", [True, False], ids=["drain", "sigterm"])
-async def test_draining_instance_migrates_its_requests(agents, drains):
+async def test_draining_instance_migrates_its_requests(agent_deployment, drains):
+    agents = agent_deployment
     router = agents.router
     leaving = agents.decodes[drains]
     long = {"ignore_eos": True, **ONLY_BYTES}
     cases = [build_case(CHAT, 300, presence_penalty=1, **long), build_case(RESPONSES, 300, **long)] * 2
     unstreamed = [build_case(TEXT, 300, logprobs=1, **long)] * 2
-    wait_until(lambda: (ready := router.get("/ready").json())["whole"] and len(ready["instances"]) == 3, "all are ready")
+    wait_for_instances(router, *filter(None, (agents.prefill, *agents.decodes)))
     async with contextlib.aclosing(Sdks(router.url)) as sdks:
 
         async def read(case, events=None):
@@ -208,7 +219,8 @@ async def test_draining_instance_migrates_its_requests(agents, drains):
         reading = asyncio.gather(*map(read, cases, streams), *map(read, unstreamed))
         await eventually(lambda: all(len(events) > 50 for events in streams), "all requests have output", 120)
         leaving.post("/slow_down", forward_sleep_time=1).raise_for_status()  # No request ends before it has moved.
-        num_prefilled = count_prefilled(agents.prefill)
+        num_prefilled = agents.prefill and count_prefilled(agents.prefill)
+        num_leaving = count_running(leaving)
         if drains:
             command = (sys.executable, "-m", "kvferry.cli", "drain", "d1", f"--router={router.url}")
             assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
@@ -217,8 +229,10 @@ async def test_draining_instance_migrates_its_requests(agents, drains):
             await eventually(lambda: leaving.process.poll() is not None, "the instance has exited", 60)
         agents.decodes[not drains].post("/slow_down", forward_sleep_time=None).raise_for_status()
         assert await reading == approximate(expected)
-    assert router.sum_metric('kvferry_stream_failovers_total{outcome="moved"}') == before + 3
-    assert count_prefilled(agents.prefill) == num_prefilled
+    assert router.sum_metric('kvferry_stream_failovers_total{outcome="moved"}') == before + num_leaving
+    if agents.prefill:
+        assert (num_leaving, count_prefilled(agents.prefill)) == (3, num_prefilled)
+    assert num_leaving
     for server in (leaving, leaving.sidecar):
         server.kill()
         server.start()

@@ -1,4 +1,4 @@
-"""Planted cache misses of a real pair are named through the official SDKs."""
+"""Planted cache misses of a real pair or plain server are named through the official SDKs."""
 
 import pytest
 
@@ -7,12 +7,12 @@ from tests.sglang.support.servers import AGENT_FLAGS, PAGE_SIZE, Servers
 from tests.support.tiny_models import add_tool_calls, tiny_llama
 
 
-@pytest.fixture(scope="module")
-def router(tmp_path_factory):
+@pytest.fixture(scope="module", params=[("prefill", "decode"), ("both",)], ids=["roles", "pool"])
+def router(request, tmp_path_factory):
     model = render_settings(add_tool_calls(tiny_llama(tmp_path_factory.mktemp("llama"))))
     with Servers(tmp_path_factory.mktemp("run"), model) as servers:
         router = servers.start_router("router")
-        for each in [servers.start_instance(role, role, *AGENT_FLAGS, router=router) for role in ("prefill", "decode")]:
+        for each in [servers.start_instance(role, role, *AGENT_FLAGS, router=router) for role in request.param]:
             each.wait()
         yield router.wait()
 

@@ -1,4 +1,4 @@
-"""The router over a pair answers as a single SGLang server does, on every route."""
+"""The router over a pair or a pool answers as a single SGLang server does, on every route."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -7,23 +7,28 @@ import pytest
 
 from tests.sglang.support.checks import assert_idle, count_sent_bytes
 from tests.sglang.support.corpus import CORPUS, PATHS, build_body
+from tests.sglang.support.deployments import on_both
 from tests.sglang.support.servers import wait_until
 from tests.support.parity import Case
 
 
+@on_both
 @pytest.mark.parametrize("name", CORPUS)
-def test_router_responses_equal_those_of_a_standalone_sglang_server(fleet, name):
+def test_router_responses_equal_those_of_a_standalone_sglang_server(deployment, name):
     case = CORPUS[name]
-    sent = count_sent_bytes(fleet.prefill)
-    case.compare(fleet.single.url, fleet.router.url)
-    if case.handoffs:
-        wait_until(lambda: count_sent_bytes(fleet.prefill) > sent, "KV was transferred", 10)
+    prefill = deployment.instances[0]
+    sent = count_sent_bytes(prefill)
+    case.compare(deployment.single.url, deployment.router.url)
+    if case.handoffs and prefill.mode == "prefill":
+        wait_until(lambda: count_sent_bytes(prefill) > sent, "KV was transferred", 10)
 
 
+@on_both
 @pytest.mark.parametrize("path", ["/server_info", "/get_server_info", "/v1/loads"])
-def test_router_returns_sglangs_server_info_without_the_launch_command(fleet, path):
-    assert fleet.router.get(path).json().keys() == fleet.decode.get(path).json().keys() - {"launch_command"}
-    assert "launch_command" not in fleet.router.get(path).text
+def test_router_returns_sglangs_server_info_without_the_launch_command(deployment, path):
+    router = deployment.router
+    assert router.get(path).json().keys() == deployment.instances[-1].get(path).json().keys() - {"launch_command"}
+    assert "launch_command" not in router.get(path).text
 
 
 def abort_during_handoff(fleet, side, path, stream):

@@ -10,9 +10,8 @@ from kvferry.router.backends.sglang import endpoints
 from kvferry.router.backends.sglang.refused_routes import REFUSALS
 from tests.fakes.cluster import serving
 from tests.sglang.support.corpus import CORPUS
+from tests.sglang.support.deployments import on_both, on_both_and_roles_in_ci
 from tests.sglang.support.servers import PYTHON
-
-pytestmark = pytest.mark.sglang_ci
 
 DECLARATION = re.compile(
     r"\b(?:router|app)\.(get|post|put|patch|delete|websocket|\w*route)\(\s*"
@@ -35,6 +34,7 @@ def list_declared_routes():
     return routes
 
 
+@pytest.mark.sglang_ci
 async def test_each_route_of_sglang_is_served_or_refused_with_a_reason():
     declared = list_declared_routes()
     assert {("PUT", "/generate"), ("POST", "/api/chat"), ("GET", "/v1/loads")} <= declared
@@ -45,14 +45,17 @@ async def test_each_route_of_sglang_is_served_or_refused_with_a_reason():
     assert not [path for _, path in served if path in refused]
 
 
-def test_refused_routes_say_what_to_do(fleet):
+@on_both_and_roles_in_ci
+def test_refused_routes_say_what_to_do(deployment):
     for path, refusal in index_by_path(REFUSALS).items():
         is_get = path in ("/v1/responses/{id}", "/v1/realtime")
-        response = (fleet.router.get if is_get else fleet.router.post)(re.sub("{.*}", "a", path))
+        response = (deployment.router.get if is_get else deployment.router.post)(re.sub("{.*}", "a", path))
         assert response.status_code == 404, path
         assert refusal.hint in response.json()["error"]["message"], path
 
 
+@pytest.mark.sglang_ci
+@on_both
 @pytest.mark.parametrize("name", ["/v1/score", "chat /invocations", "/ping", "/health_generate"])
-def test_route_answers_as_a_single_server_does(fleet, name):
-    CORPUS[name].compare(fleet.single.url, fleet.router.url)
+def test_route_answers_as_a_single_server_does(deployment, name):
+    CORPUS[name].compare(deployment.single.url, deployment.router.url)

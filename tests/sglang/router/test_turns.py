@@ -12,11 +12,10 @@ from kvferry.common.protocol.rendering import RENDER_PATH
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.support.checks import assert_idle, count_sent_bytes, open_room
 from tests.sglang.support.corpus import PATHS, STREAM, VERSIONS
+from tests.sglang.support.deployments import on_both, on_both_and_roles_in_ci
 from tests.sglang.support.servers import PAGE_SIZE, http, wait_until
 from tests.support.parity import Case
 from tests.support.prompt_rewrites import check_rewrites
-
-pytestmark = pytest.mark.sglang_ci
 
 MESSAGES = [
     {"role": "user", "content": "The quick brown fox jumps over the lazy dog. " * 4},
@@ -48,39 +47,49 @@ def render(instance, path, body):
     return np.frombuffer(prompt, np.uint32).tolist()
 
 
+@pytest.mark.sglang_ci
+@on_both
 @pytest.mark.parametrize("path", PATHS)
-def test_multi_turn_responses_through_the_router_match_those_of_a_single_sglang_server(fleet, path):
+def test_multi_turn_responses_through_the_router_match_those_of_a_single_sglang_server(deployment, path):
     stream = STREAM if "completions" in path else {"stream": True}
     ids = {"return_input_ids_in_sglext": True, "return_output_ids_in_sglext": True} if "chat" in path else {}
-    salt = {"cache_salt": f"turns {PATHS.index(path)}"}
+    salt = {"cache_salt": f"turns {PATHS.index(path)} {deployment.instances[0].mode}"}
+    ignored = (*VERSIONS, "storage", "storage_backend") if deployment.instances[0].mode == "both" else VERSIONS  # It has a store.
     for num_messages, mode in ((1, {}), (3, stream)):
         body = build_turn(path, num_messages, "a") | mode | ids | salt
-        Case(path, body, ignored=VERSIONS).compare(fleet.single.url, fleet.router.url)
+        Case(path, body, ignored=ignored).compare(deployment.single.url, deployment.router.url)
 
 
+@pytest.mark.sglang_ci
 def test_router_knows_which_differences_sglang_leaves_out_of_a_prompt(fleet):
     check_rewrites(fleet.prefill.url, "sglang")
 
 
+@on_both_and_roles_in_ci
 @pytest.mark.parametrize("path", PATHS)
-def test_every_computed_token_has_a_cause_without_the_cache_report(fleet, path):
+def test_every_computed_token_has_a_cause_without_the_cache_report(deployment, path):
+    router = deployment.router
+    prefill = deployment.instances[0]
+
     def count_explained():
-        metrics = http.get(f"{fleet.router.url}/metrics").text
+        metrics = http.get(f"{router.url}/metrics").text
         return sum(map(float, re.findall(r"\nkvferry_missed_tokens_total\{.*\} (.*)", metrics)))
 
     salt = {"cache_salt": f"causes {PATHS.index(path)}"}
     first = build_turn(path, 1, "c") | salt
     second = build_turn(path, 3, "c") | salt
-    expected = count_explained() + len(render(fleet.prefill, path, first)) % PAGE_SIZE + len(render(fleet.prefill, path, second))
-    fleet.router.post(path, **first).raise_for_status()
-    fleet.router.post(path, **second, stream=True).raise_for_status()
+    expected = count_explained() + len(render(prefill, path, first)) % PAGE_SIZE + len(render(prefill, path, second))
+    router.post(path, **first).raise_for_status()
+    router.post(path, **second, stream=True).raise_for_status()
     wait_until(lambda: count_explained() == expected, "all tokens have a cause", 30)
 
 
+@pytest.mark.sglang_ci
 def test_sglang_decode_first_token_stream_option_defaults_to_admission(fleet):
     assert fleet.decode.get("/server_info").json()["disaggregation_decode_first_token_stream"] == "admission"  # noqa: S105
 
 
+@pytest.mark.sglang_ci
 @pytest.mark.parametrize("path", PATHS)
 def test_next_turn_goes_to_the_rank_whose_kv_events_report_its_prefix_and_transfers_only_new_pages(moe, path):
     def count_computed():
@@ -122,6 +131,7 @@ def test_next_turn_goes_to_the_rank_whose_kv_events_report_its_prefix_and_transf
     assert num_second_bytes == page_bytes * (math.ceil(len(new) / PAGE_SIZE) - len(old) // PAGE_SIZE)
 
 
+@pytest.mark.sglang_ci
 def test_prompt_tokenization_endpoint_returns_no_tokens_for_an_invalid_chat_request(fleet):
     for body in ({"model": "tiny", "messages": []}, {"messages": 3}, "text"):
         assert render(fleet.prefill, "/v1/chat/completions", body) == []

@@ -106,13 +106,14 @@ def assert_idle(*instances, seconds=60):
 
     def list_held(instance):
         loads = instance.get("/v1/loads").json()["loads"]
-        queued = [each for load in loads for each in load["disaggregation"].items() if each[0].endswith("queue_reqs")]
+        queued = [each for load in loads for each in (load.get("disaggregation") or {}).items() if each[0].endswith("queue_reqs")]
         used = [(name, load[name]) for load in loads for name in ("num_used_tokens", "num_running_reqs", "num_waiting_reqs")]
         blocks = [
             line for line in instance.sidecar.get("/metrics").text.splitlines() if line.startswith("kvferry_sidecar_pool_blocks{")
         ]
         held = [line.rsplit(" ", 1) for line in blocks if '"free"' not in line and '"cached"' not in line]
-        assert min(len(queued), len(held)) > 0
+        assert held
+        assert queued or instance.mode == "both"
         return {name: value for name, value in queued + used + held if float(value)}
 
     deadline = time.monotonic() + seconds

@@ -73,6 +73,31 @@ def build_hicache_arguments(socket_dir, **options):
     )
 
 
+def wait_for_instances(router, *instances):
+    """Wait until a router has found these instances ready."""
+
+    def count_ready():
+        ready = router.get("/ready").json()
+        return sum(any(ready[role].get(each.url) for role in ("prefill", "decode")) for each in instances)
+
+    for server in (*instances, router):
+        server.wait()
+    wait_until(lambda: count_ready() == len(instances), "the router has found all instances")
+
+
+def group_urls(*instances):
+    """Return the router's settings ``prefill`` and ``decode`` for these instances."""
+    return {role: tuple(each.url for each in instances if each.mode in (role, "both")) for role in ("prefill", "decode")}
+
+
+def list_urls(*instances):
+    """Return the router's flags that name these instances."""
+    flags = []
+    for role, urls in group_urls(*instances).items():
+        flags += [f"--{role}={url}" for url in urls]
+    return flags
+
+
 class Server:
     """A process group with an HTTP port. It can be killed and started again."""
 
@@ -169,7 +194,7 @@ class Servers(contextlib.ExitStack):
     def start_instance(
         self, name, mode, *arguments, backend="kvferry", router=None, has_store=False, is_managed=False, disk=(), **options
     ):
-        """Start a prefill or decode instance. With kvferry it has a ``sidecar``, which announces it to ``router``."""
+        """Start an instance of the mode prefill, decode or both. With kvferry, its ``sidecar`` announces it to ``router``."""
         port = next(ports)
         bootstrap_port = port if "SGLANG_RUST_SERVER" in options else next(ports)
         sidecar = None
@@ -177,9 +202,11 @@ class Servers(contextlib.ExitStack):
             announced = [f"--directory={router.directory}", f"--engine-url={port}"] if router else []
             store = ["--store-bytes=32MiB", *disk] if has_store else []
             sidecar = self.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool", "--verify=full", *announced, *store)
-            arguments += build_hicache_arguments(sidecar.socket_dir) if has_store else ()
+            arguments = (*build_hicache_arguments(sidecar.socket_dir), *arguments) if has_store else arguments
             options["KVFERRY_SOCKET_DIR"] = str(sidecar.socket_dir)
         flags = {"mode": mode, "transfer-backend": backend, "bootstrap-port": bootstrap_port}
+        if mode == "both":
+            flags = {}
         if mode == "decode":
             flags["decode-retraction-backup"] = "cpu_tensor"  # The default needs CUDA.
         server = self.start_sglang(
@@ -195,7 +222,7 @@ class Servers(contextlib.ExitStack):
         """With ``--verify-fleets``, run ``kvferry verify`` on these instances, and end the test. They get a router if need be."""
         if not healthy_fleets.IS_ON:
             return
-        urls = [f"--{each.mode}={each.wait().url}" for each in instances]
+        urls = list_urls(*(each.wait() for each in instances))
         with Servers(self.directory, self.model) as own:
             router = instances[0].router
             if not all(each.router for each in instances):

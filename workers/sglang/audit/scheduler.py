@@ -82,6 +82,7 @@ class _Audited:
         metadata: The fields that the request's hand-off carries besides KV, by name.
         states: Copies of the request's recurrent states that were loaded from the store or will be written to it.
         obstacle: The reason why the metadata or the states could not be read, or an empty string.
+        is_computed: Whether a plain scheduler has computed the whole prompt.
     """
 
     order: Order
@@ -92,10 +93,16 @@ class _Audited:
     states: list[Capture] = field(default_factory=list)
     obstacle: str = ""
     reading: Reading | None = None
+    is_computed: bool = False
 
 
 def _get_audit(request: Any) -> _Audited | None:
     return getattr(request, "kvferry_audit", None)
+
+
+def _awaits_reading(request: Any) -> bool:
+    audited = _get_audit(request)
+    return audited is not None and audited.reading is None
 
 
 def _awaits_digests(request: Any) -> bool:
@@ -108,23 +115,34 @@ def _needs_digests(order: Order) -> bool:
     return order.wants_digests and not order.action.is_background
 
 
+def _reply(request: Any) -> None:
+    """Add the results of an audit to the response, if this request collects them."""
+    if (reply := getattr(request, "kvferry_reply", None)) is not None:
+        request.kvferry_reply = None
+        reply(request)
+
+
 class _Audits:
     def __init__(self, queue: Any, sketcher: Sketcher) -> None:
-        from kvferry.workers.sglang.compat import audit, audit_copies, audit_holds
+        from kvferry.workers.sglang.compat import audit, audit_copies, audit_holds, plain
 
         scheduler = queue.scheduler
         self._compat = audit
         self._scheduler = scheduler
         self._sketcher = sketcher
-        self._role = Role(scheduler.disaggregation_mode.value)
+        self._role = Role.BOTH if plain.is_plain(scheduler) else Role(scheduler.disaggregation_mode.value)
         self._identity = get_identity()
         self._engine = self._describe_engine()
         self._stages: audit.StageGather[Share] = audit.StageGather()
         self._kept: Keeper[Reading] = Keeper()
-        self._holds = audit_holds.Holds(scheduler)
         self._read_metadata = partial(audit_copies.read_metadata, queue)
-        audit.observe_prompts(scheduler, self._role, self._add_request, self._serve_complete)
-        audit_copies.observe_metadata(queue, self._role, self._note_metadata)
+        audit.observe_prompts(scheduler, self._role, self._add_request, self._serve_complete, self._note_computed)
+        if self._role is Role.BOTH:
+            self._holds = audit_holds.Holds(scheduler, before_release=self._read_if_complete)
+            plain.avoid_overlap(scheduler, _awaits_reading)
+        else:
+            self._holds = audit_holds.Holds(scheduler)
+            audit_copies.observe_metadata(queue, self._role, self._note_metadata)
         if self._role.prefills and sketcher.has_stored_states and scheduler.enable_hicache_storage:
             audit_copies.observe_stored_states(scheduler, _awaits_digests, self._note_state)
 
@@ -137,7 +155,7 @@ class _Audits:
         # pipeline stage.
         request.sampling_params = copy(request.sampling_params)
         request.sampling_params.custom_params = {name: value for name, value in params.items() if name != PARAM}
-        if params[PARAM].get("room") != str(request.bootstrap_room):
+        if request.bootstrap_room is None or params[PARAM].get("room") != str(request.bootstrap_room):
             return
         if order.action.is_background:
             self._compat.lower_priority(request)
@@ -176,19 +194,25 @@ class _Audits:
             self._kept.take(order.id)
         request.customized_info = {PARAM: [fields]}
 
+    def _note_computed(self, requests: Iterable[Any]) -> None:
+        for request in requests:
+            _reply(request)
+            if audited := _get_audit(request):
+                audited.is_computed = True
+
     def _serve_complete(self, requests: Iterable[Any]) -> None:
         for request in requests:
-            if (reply := getattr(request, "kvferry_reply", None)) is not None:
-                request.kvferry_reply = None
-                reply(request)
+            _reply(request)
             self._read_if_complete(request)
 
     def _read_if_complete(self, request: Any) -> None:
         audited = _get_audit(request)
         if audited is None or audited.reading is not None or not (request.output_ids and request.kv.holds_kv):
             return
+        if self._role is Role.BOTH and not audited.is_computed:
+            return
         # Do not audit yet, because SGLang may still discard a prefill whose handshake with the decode side is pending.
-        if self._role.prefills and request.pending_bootstrap:
+        if self._role is Role.PREFILL and request.pending_bootstrap:
             return
         self._read(request, len(request.origin_input_ids) + len(request.output_ids) - 1)
 
@@ -231,7 +255,7 @@ class _Audits:
         sketcher = self._sketcher
         num_locked = request.kv.cache_protected_len if self._role.prefills else len(prompt.tokens)
         capture = sketcher.capture(prompt, is_running=self._role.decodes, num_locked=num_locked)
-        if self._role.decodes and audited.reading is None:
+        if self._role is Role.DECODE and audited.reading is None:
             reading.watch_slots()
         if _needs_digests(audited.order):
             for each in (*audited.states, capture):

@@ -85,6 +85,7 @@ def check_options(queue: Any) -> None:
     parallel = get_parallel()
     disagg = get_disagg()
     scheduler = queue.scheduler
+    metadata = queue.metadata_buffers
     features = {
         "--dcp-size": parallel.attn_dcp_size > 1,
         # Hand-offs assume that certain ranks, such as context-parallel ones, hold identical KV and states, and read from only one
@@ -98,7 +99,7 @@ def check_options(queue: Any) -> None:
         "--enable-pd-role-switch": disagg.enable_pd_role_switch,
         "--disaggregation-decode-allocation-policy prefill_complete": disagg.disaggregation_decode_allocation_policy != "early",
         "SGLANG_RUST_SERVER with DP attention": envs.SGLANG_RUST_SERVER.get() and parallel.attn_dp_size > 1,
-        "metadata buffers in device memory": queue.metadata_buffers.output_ids.device.type != "cpu",
+        "metadata buffers in device memory": metadata is not None and metadata.output_ids.device.type != "cpu",
     }
     if used := [name for name, is_used in features.items() if is_used]:
         raise ConfigError(

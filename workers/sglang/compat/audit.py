@@ -16,6 +16,7 @@ from sglang.srt.runtime_context import get_parallel, get_schedule, get_server_ar
 from kvferry.common.protocol.withdrawals import SGLANG_LABEL
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.plain import list_completed_prompts
 from kvferry.workers.sglang.compat.runtime import gather
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.features.needs import AUDITED_OPTIONS
@@ -40,9 +41,16 @@ _HIDING_KEY = re.compile(_HIDING_LABEL + f"[0-9a-f]{{32}}({SGLANG_LABEL}[0-9a-f]
 
 
 def observe_prompts(
-    scheduler: Any, role: Role, on_queued: Callable[[Any], None], on_complete: Callable[[Iterable[Any]], None]
+    scheduler: Any,
+    role: Role,
+    on_queued: Callable[[Any], None],
+    on_complete: Callable[[Iterable[Any]], None],
+    on_computed: Callable[[Iterable[Any]], None] = lambda _: None,
 ) -> None:
-    """Call ``on_queued`` before a request is queued, and ``on_complete`` with requests whose prompt KV may now be complete."""
+    """Call ``on_queued`` before a request is queued, and ``on_complete`` with requests whose prompt KV may now be complete.
+
+    A plain scheduler sends the first token, and may release the request, before that. It first calls ``on_computed``.
+    """
 
     def enqueue(original: Callable[..., Any], owner: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
         on_queued(req)
@@ -51,6 +59,13 @@ def observe_prompts(
     def process(original: Callable[..., Any], /, batch: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(batch, *args, **kwargs)
         on_complete(batch.reqs)
+        return result
+
+    def process_plain(original: Callable[..., Any], /, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        completed = list_completed_prompts(batch)
+        on_computed(completed)
+        result = original(batch, *args, **kwargs)
+        on_complete(completed)
         return result
 
     def admit(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -63,7 +78,9 @@ def observe_prompts(
         return original(hiding[1] if hiding else extra_key, cache_salt)
 
     subscribe(Scheduler, "_add_request_to_queue", Subscriber.AUDITS, enqueue)
-    if role.prefills:
+    if role is Role.BOTH:
+        subscribe(scheduler, "process_batch_result", Subscriber.AUDITS, process_plain)
+    elif role.prefills:
         intercept(scheduler, "process_batch_result_disagg_prefill", process)
     else:
         intercept(scheduler, "_get_new_prebuilt_batch", admit)

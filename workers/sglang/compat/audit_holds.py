@@ -38,10 +38,11 @@ class Holds:
     """Keeps a request's KV pages allocated until an audit, which checks them for corruption, has read them.
 
     The reading advances in each iteration of SGLang's ``scheduler``. All tensor-parallel attention ranks must :meth:`add` the
-    same requests, because they have to free pages in the same step.
+    same requests, because they have to free pages in the same step. ``before_release`` is the last chance to add one.
     """
 
-    def __init__(self, scheduler: Any) -> None:
+    def __init__(self, scheduler: Any, before_release: Callable[[Any], None] = lambda _: None) -> None:
+        self._before_release = before_release
         parallel = get_parallel()
         self._scheduler = scheduler
         self._can_hold = parallel.pp_size == parallel.attn_cp_size == 1
@@ -88,6 +89,7 @@ class Holds:
                 self._end(request)
 
     def _release(self, original: Callable[..., None], /, req: Any, **options: Any) -> None:
+        self._before_release(req)
         if req not in self._readings or self._must_drain or not self._can_hold:
             self._end(req)
             original(req, **options)

@@ -21,7 +21,7 @@ from sglang.srt.disaggregation.kv_events import is_kv_publisher_rank, select_kv_
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.mem_cache.cpp_utils.native_hash import ensure_native_hash
 from sglang.srt.mem_cache.events import KVCacheEventRecorder
-from sglang.srt.runtime_context import get_disagg, get_parallel
+from sglang.srt.runtime_context import get_parallel
 
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.feed.log import FeedLog
@@ -36,10 +36,7 @@ _UPDATES_PER_ORDER = 64
 
 def is_reporting_rank() -> bool:
     """Return whether this is the one scheduler of its data-parallel rank that would publish KV events."""
-    # No rank reports unless the server runs with prefill/decode disaggregation, because only then does kvferry forward KV events
-    # to routers.
-    is_disaggregated = get_disagg().disaggregation_mode != "null"
-    return is_disaggregated and bool(is_kv_publisher_rank("{}"))
+    return bool(is_kv_publisher_rank("{}"))
 
 
 class SchedulerClient:

@@ -36,6 +36,17 @@ __all__ = [
 ]
 
 _creating_queue: ContextVar[Any] = ContextVar("creating_queue")
+_is_pooled = False
+
+
+def set_pooled(*, is_pooled: bool) -> None:
+    """Note whether the current engine is a plain server that uses kvferry. It gets the patches of kvferry's transfer backend."""
+    global _is_pooled  # noqa: PLW0603 - Like SGLang's own settings, this belongs to the process.
+    _is_pooled = is_pooled
+
+
+def is_pooled() -> bool:
+    return _is_pooled
 
 
 def observe_configuration(before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
@@ -293,7 +304,7 @@ def _intercept_function(module: ModuleType, name: str, handler: Callable[..., An
 def _get_backend() -> str:
     from sglang.srt.runtime_context import get_disagg
 
-    return str(get_disagg().disaggregation_transfer_backend)
+    return BACKEND if _is_pooled else str(get_disagg().disaggregation_transfer_backend)
 
 
 def _uses(backend: str) -> bool:

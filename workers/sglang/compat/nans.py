@@ -22,8 +22,8 @@ from sglang.srt.managers.scheduler import Scheduler
 from kvferry.common import logs
 from kvferry.common.protocol.retries import BAD_PREFIX
 from kvferry.workers.device.small_copies import Download
-from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import pack_prompt
+from kvferry.workers.sglang.compat.plain import is_plain, list_prefills
 from kvferry.workers.sglang.compat.runtime import reduce_to_min
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.request.bad_prefixes import BadPrefixes
@@ -39,17 +39,16 @@ class NanRecovery:
 
     def __init__(self, scheduler: Any, count_finite: Callable[[array[int], torch.Tensor, int], int]) -> None:
         self._scheduler = scheduler
-        self._is_prefill = scheduler.disaggregation_mode.value == "prefill"
         self._count_finite = count_finite
         self._bad_prefixes = BadPrefixes()
         self._flags: Download | None = None  # Whether each row of the latest logits has NaN.
         subscribe(Scheduler, "_add_request_to_queue", Subscriber.NANS, self._enqueue)
         subscribe(scheduler.tp_worker.model_runner, "forward", Subscriber.NANS, self._forward)
         subscribe(scheduler, "run_batch", Subscriber.NANS, self._run_batch)
-        intercept(scheduler, "process_batch_result", self._process_result)
+        subscribe(scheduler, "process_batch_result", Subscriber.NANS, self._process_result)
 
     def _enqueue(self, original: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._bad_prefixes and not req.output_ids:
+        if self._bad_prefixes and (is_plain(scheduler) or not req.output_ids):
             req.extra_key = self._bad_prefixes.choose_key(req.extra_key, req.cache_salt, pack_prompt(req.origin_input_ids))
             if req.lora_id is not None:  # SGLang finds the adapter's name for KV events by the key.
                 scheduler._record_kv_event_lora_name(req, lora_name=None)
@@ -71,14 +70,15 @@ class NanRecovery:
     def _process_result(self, process: Callable[..., Any], /, batch: Any, result: Any, *args: Any, **kwargs: Any) -> Any:
         # SGLang is about to wait for the step's tokens, which reach the host after the flags.
         if (download := getattr(result, "kvferry_nan_flags", None)) is not None and (flags := download.wait()[0]).any():
-            # On a decode instance, each draft token has a row.
-            rows_per_request = 1 if self._is_prefill else max(1, len(flags) // max(1, len(batch.reqs)))
+            prefills = list_prefills(batch)
+            # In a decode step, each draft token has a row.
+            rows_per_request = 1 if prefills else max(1, len(flags) // max(1, len(batch.reqs)))
             for req, has_nan in zip(batch.reqs, flags[::rows_per_request], strict=False):
                 if has_nan and req.kv.holds_kv and not hasattr(req, "kvferry_has_nans"):
-                    self._contain(req)
+                    self._contain(req, is_prefill=req in prefills)
         return process(batch, result, *args, **kwargs)
 
-    def _contain(self, req: Any) -> None:
+    def _contain(self, req: Any, *, is_prefill: bool) -> None:
         scheduler = self._scheduler
         req.kvferry_has_nans = True
         req.skip_radix_cache_insert = True
@@ -91,7 +91,7 @@ class NanRecovery:
             return
         page = first_bad // scheduler.page_size
         self._bad_prefixes.add(req.extra_key, req.cache_salt, tokens[: (page + 1) * scheduler.page_size])
-        if self._is_prefill and first_bad < req.cached_tokens:
+        if is_prefill and first_bad < req.cached_tokens:
             req.request_discard(FINISH_ABORT(BAD_PREFIX, HTTPStatus.INTERNAL_SERVER_ERROR))
             # The store's copy of a page that came from elsewhere may be good.
             if req.storage_hit_length and first_bad >= (req.storage_hit_start or 0):

@@ -19,6 +19,7 @@ from sglang.srt.managers.req_types import FINISH_ABORT
 from sglang.srt.mem_cache.common import discard_kv_cache_backup
 
 from kvferry.common.protocol.retries import PAUSED
+from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving, reduce_to_min
 from kvferry.workers.sglang.constants import MEMORY_RELEASED
@@ -40,10 +41,10 @@ _MAX_WAIT_SECONDS = 10.0  # After that, SGLang refuses the call.
 _ROOM_STEP = math.lcm(*range(1, 17), 256)
 
 
-def install(queue: Any, *, is_prefill: bool) -> None:
-    """Patch the scheduler of ``queue``, which is its prefill bootstrap queue or decode preallocation queue."""
+def install(queue: Any, role: Role) -> None:
+    """Patch the scheduler of ``queue``, which is its prefill bootstrap queue, decode preallocation queue or plain pools."""
     scheduler = queue.scheduler
-    side = _Prefill(queue) if is_prefill else _Decode(queue)
+    side = _Plain() if role is Role.BOTH else _Prefill(queue) if role.prefills else _Decode(queue)
     is_released = ServerFlag(MEMORY_RELEASED, get_serving().host, get_serving().port)
     # Pipeline stages conclude a hand-off by a consensus, which does not run during a pause.
     can_conclude = get_parallel().pp_size == 1
@@ -64,6 +65,19 @@ def install(queue: Any, *, is_prefill: bool) -> None:
                 is_released.clear()
 
     intercept(scheduler, "_process_input_request", process)
+
+
+class _Plain:
+    """A plain scheduler has no hand-offs, so only HiCache's copies can be in the way."""
+
+    def give_way(self) -> None:
+        pass
+
+    def conclude_aborted(self, _: Any) -> None:
+        pass
+
+    def is_receiving(self) -> bool:
+        return False
 
 
 class _Prefill:

@@ -12,8 +12,9 @@ from sglang.srt.managers.req_types import FINISH_ABORT
 from kvferry.common.protocol.trails import REFUSAL_STATUS
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
+from kvferry.workers.sglang.compat.plain import list_prefills
 from kvferry.workers.sglang.compat.steps import finish_step, run_before_step
-from kvferry.workers.sglang.compat.subscriptions import Subscriber
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, get_tracker
 
 
@@ -28,6 +29,26 @@ def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
     intercept(streamer, "build_additional_customized_info", _add_reports)
     intercept(streamer, "stream_output", _hold_earlier_output)
     run_before_step(scheduler, Subscriber.FAILOVER, partial(_check_step, scheduler, get_weights))
+
+
+def follow_prefills(scheduler: Any, get_weights: Callable[[], str]) -> None:
+    """Also record the weights behind each prefill of a plain scheduler, which computes its requests' KV itself."""
+
+    def run(original: Callable[..., Any], /, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        for request in list_prefills(batch):
+            _check_prefill(request, get_weights())
+        return original(batch, *args, **kwargs)
+
+    subscribe(scheduler, "run_batch", Subscriber.FAILOVER, run)
+
+
+def _check_prefill(request: Any, weights: str) -> None:
+    if (tracker := get_tracker(request)) is None or tracker.report.difference:
+        return
+    if request.extend_batch_idx == 1:  # This is its first chunk, also after a retraction.
+        tracker.note_kv(weights, is_moved=False)
+    if not tracker.check_step(weights):
+        request.request_discard(FINISH_ABORT(describe_difference(tracker.report.difference), REFUSAL_STATUS))
 
 
 def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> None:

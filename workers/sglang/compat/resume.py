@@ -1,7 +1,8 @@
 """Patches SGLang's schedulers to give a resumed request its earlier output.
 
 The decode instance then treats it like a request that a pause has retracted. The prefill instance gets the output, except for its
-last token, as part of the prompt, and the token that it samples is discarded.
+last token, as part of the prompt, and the token that it samples is discarded. A plain server treats it like a request that it has
+retracted itself: it prefills the prompt and the output, and samples the next token.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from sglang.srt.managers.scheduler import Scheduler
 from kvferry.common.protocol.trails import Computation, Difference, Output
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat import admission
+from kvferry.workers.sglang.compat.plain import is_plain
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationTracker
@@ -45,7 +47,20 @@ def _add_request(
     """Start tracking a resumable request when SGLang queues it, which happens once its grammar is compiled."""
     if TRAIL_KEY in (req.sampling_params.custom_params or ()) and not is_unadmitted_reject(req):
         _track(scheduler, req, get_weights())
+        if req.output_ids and is_plain(scheduler) and _finish_if_complete(scheduler, req, get_weights()):
+            return None
     return enqueue(scheduler, req, *args, **kwargs)
+
+
+def _finish_if_complete(scheduler: Any, req: Any, weights: str) -> bool:
+    """End a request whose earlier output already has its last token, and return whether it has. A prefill would add another."""
+    req.update_finish_state()
+    if not req.finished():
+        return False
+    req.kvferry_tracker.note_kv(weights, is_moved=False)
+    scheduler.request_retirer.release(req, checkpoint=False)
+    scheduler.output_streamer.stream_output([req], req.return_logprob)
+    return True
 
 
 def _track(scheduler: Any, req: Any, weights: str) -> None:
@@ -90,6 +105,9 @@ def _restore_output(scheduler: Any, req: Any, output: Output, *, is_prefill: boo
     except ValueError:
         return "grammar"
     _commit_tokens(scheduler.batch_result_processor, req, output)
+    if is_plain(scheduler):
+        req.is_retracted = True
+        _skip_prompt_logprobs(req)
     return None
 
 
@@ -101,10 +119,15 @@ def _receive_output_kv(create: Callable[..., Any], queue: Any, /, req: Any, is_r
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
     req.origin_input_ids = req.origin_input_ids + array("q", tokens)
-    if req.logprob_start_len >= 0:  # Skip the prompt's log probabilities, which the client has already received.
-        req.logprob_start_len = len(req.origin_input_ids)
+    _skip_prompt_logprobs(req)
     if (media := req.multimodal_inputs) is not None and media.mrope_positions is not None:
         media.mrope_positions = extend_mrope_positions_for_retracted_request(media.mrope_positions, len(tokens))
+
+
+def _skip_prompt_logprobs(req: Any) -> None:
+    """Keep a prefill from computing log probabilities that the client has already received."""
+    if req.logprob_start_len >= 0:
+        req.logprob_start_len = len(req.origin_input_ids) + len(req.output_ids)
 
 
 def _advance_grammar(grammar: Any, tokens: list[int]) -> None:

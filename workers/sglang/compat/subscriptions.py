@@ -63,7 +63,9 @@ ORDER = {
     # Recording a request is not part of its tokenization time.
     "_send_one_request": (Subscriber.TIMING, Subscriber.FAILOVER),
     "_result_dispatcher": (Subscriber.WITHDRAWAL, Subscriber.CACHE_FEED, Subscriber.MOVES),
-    "run_batch": (Subscriber.NANS, Subscriber.AUDITS),
+    "run_batch": (Subscriber.NANS, Subscriber.AUDITS, Subscriber.FAILOVER),
+    # A request with NaNs must be kept out of the radix cache before an audit reads what the cache has of it.
+    "process_batch_result": (Subscriber.NANS, Subscriber.AUDITS),
     "forward": (Subscriber.NANS, Subscriber.WITHDRAWAL),
     "_init_kv_manager": (Subscriber.AUDITS, Subscriber.CORE),
     # This is the constructor of the TokenizerManager.

@@ -92,6 +92,15 @@ CORE = (
         ),
     ),
     Part(
+        Place.POOL,
+        needs.POOL,
+        declare_patches(
+            "to announce a plain server, and to start the features of its schedulers",
+            {SCHEDULER: "init_disaggregation"},
+            replacement="a start-up hook of the scheduler",
+        ),
+    ),
+    Part(
         Place.HTTP_SERVER,
         needs.HTTP_SERVER,
         declare_patches(

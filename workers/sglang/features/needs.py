@@ -90,6 +90,41 @@ BACKEND_CLASSES = list_names(
     "to add the transfer backend", {"disaggregation.utils:": "get_kv_class(transfer_backend,class_type)"}
 )
 
+POOL = list_names(
+    "to make a plain server part of a pool",
+    {
+        SCHEDULER: "draft_worker enable_hicache_storage page_size token_to_kv_pool_allocator tree_cache",
+        RADIX_CACHE: "cache_controller",
+        "disaggregation.utils:": "is_mla_backend",
+        "managers.cache_controller:": "HiCacheController.storage_config",
+        "managers.schedule_batch:ScheduleBatch.": "chunked_req decoding_reqs forward_mode reqs",
+        "mem_cache.": "hicache_storage:HiCacheStorageConfig.extra_config kv.alloc.chain:ChainAllocator.get_kvcache",
+        "model_executor.forward_batch_info:": "ForwardMode.is_extend",
+        "runtime_context:": "get_spec",
+        "arg_groups.fields.spec:": "Spec.speculative_dflash_draft_kv_ring",
+    },
+)
+
+PLAIN_BUFFERS = list_names(
+    "to find the KV of a plain server",
+    {
+        "disaggregation.utils:": "build_kv_layer_ids(token_to_kv_pool,draft_token_to_kv_pool,num_draft_entries,num_hidden_layers,"
+        "storage) get_kv_transfer_buf_infos setup_state_kv_args(window_tails,draft_kv_ring,corrector_context)",
+        "mem_cache.": "static_kv_storage:kv_storage_of(draft_token_to_kv_pool,num_hidden_layers) "
+        "kv.storage:KVStorage.retained_window_lengths",
+        "configs.model_config:ModelConfig.": "num_hidden_layers",
+    },
+)
+
+PLAIN_RESUME = list_names(
+    "to resume streams on a plain server",
+    {
+        SCHEDULER: "request_retirer",
+        REQUEST: "extend_batch_idx is_retracted request_discard update_finish_state",
+        RETIRER: "release(req,checkpoint)",
+    },
+)
+
 OTHER_BACKENDS = list_names(
     "to audit another transfer backend",
     {
@@ -608,8 +643,9 @@ MOVES = list_names(
 ROOM = list_names(
     "to refuse a move for which there is no room",
     {
-        SCHEDULER: "running_reqs waiting_queue get_max_running_requests max_total_num_tokens pool_stats_observer",
-        DECODE_QUEUE: "queue retracted_queue transfer_queue num_reserved_decode_tokens pp_size",
+        SCHEDULER: "chunked_req last_batch running_reqs waiting_queue get_max_running_requests max_total_num_tokens "
+        "pool_stats_observer",
+        DECODE_QUEUE: "queue retracted_queue transfer_queue num_reserved_decode_tokens",
         "managers.scheduler_components.pool_stats_observer:": "SchedulerPoolStatsObserver.get_pool_stats "
         "PoolStats.get_kv_token_stats",
     },

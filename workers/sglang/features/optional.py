@@ -62,6 +62,12 @@ _FAILOVER = Feature(
             ),
             start=scheduler.start_failover,
         ),
+        Part(
+            Place.PLAIN,
+            needs.PLAIN_RESUME,
+            declare_patches("to report the weights behind a prefill", {SCHEDULER: "run_batch"}, replacement=_RESUMPTION),
+            start=scheduler.start_plain_failover,
+        ),
     ),
 )
 
@@ -69,12 +75,15 @@ _MOVE_ADMISSION = Feature(
     OptionalFeature.MOVE_ADMISSION,
     without="A request can move to an instance that has no room for it, and then waits there.",
     requires=(OptionalFeature.FAILOVER,),
-    parts=(Part(Place.DECODE, needs.ROOM, start=scheduler.start_move_admission),),
+    parts=(
+        Part(Place.DECODE, needs.ROOM, start=scheduler.start_move_admission),
+        Part(Place.PLAIN, needs.ROOM, start=scheduler.start_move_admission),
+    ),
 )
 
 _MOVES_WITH_KV = Feature(
     OptionalFeature.MOVES_WITH_KV,
-    without="A prefill instance recomputes the KV of a request that moves.",
+    without="The KV of a request that moves is recomputed, or loaded from the store.",
     requires=(OptionalFeature.FAILOVER,),
     needs=needs.MOVES,
     parts=(
@@ -161,6 +170,15 @@ _AUDITS = Feature(
                 replacement="notifications of cached and loaded states",
             ),
         ),
+        Part(
+            Place.PLAIN,
+            needs.PLAIN_BUFFERS,
+            declare_patches(
+                "to read a prompt's KV before the first decode step",
+                {SCHEDULER: "process_batch_result should_process_last_batch_early"},
+                replacement="notifications of a request's progress",
+            ),
+        ),
         Part(Place.OTHER_BACKEND, needs.OTHER_BACKENDS, QUEUE_PATCHES, start=process.start_audits),
         Part(Place.AUDITED_SCHEDULER, needs.HANDOFFS),
     ),
@@ -241,6 +259,7 @@ _NAN_RECOVERY = Feature(
             ),
             start=scheduler.start_nan_recovery,
         ),
+        Part(Place.PLAIN, needs.PLAIN_BUFFERS),
     ),
 )
 

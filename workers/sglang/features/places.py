@@ -9,10 +9,11 @@ from kvferry.workers.features.declarations import Hooks
 class Place(StrEnum):
     """A moment of SGLang's start-up, or a configuration that needs further names."""
 
-    # Every process passes those of these that apply to its server.
+    # Every process passes those of these that apply to its server. A plain server that uses kvferry passes BACKEND too.
     REGISTRATION = "any server"
     ANY_USE = "any use of kvferry"
     BACKEND = "transfer backend"
+    POOL = "plain server"
     OTHER_BACKEND = "another transfer backend"
 
     # The context of these is an ApiServer. An offline engine has only the first.
@@ -22,6 +23,7 @@ class Place(StrEnum):
     # The context of these is a Rank.
     SCHEDULER = "scheduler"
     DECODE = "decode scheduler"
+    PLAIN = "plain scheduler"
     HICACHE_PREFILL = "prefill scheduler with HiCache"
 
     # These are checked by the code that finds out that they apply.

@@ -6,26 +6,49 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
+from kvferry.types import Role
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.features.selection import VARIABLE
 from kvferry.workers.sglang.cache.pools import view_entries
+from kvferry.workers.sglang.compat import plain
 from kvferry.workers.sglang.compat.disaggregation import envs, get_disagg
-from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel
+from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel, protect_routed_experts
 from kvferry.workers.sglang.features import get_features, list_chosen
 from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.decode import DecodeManager
 from kvferry.workers.sglang.handoff.prefill import PrefillManager
 from kvferry.workers.sglang.handoff.rank import IdleWaiter, Manager
-from kvferry.workers.sglang.identity.weights import get_weights_name
+from kvferry.workers.sglang.identity.weights import get_identity, get_weights_name
+from kvferry.workers.sglang.sidecar.membership import Membership
 
 
 @dataclass(frozen=True, slots=True)
 class Rank:
-    """What a scheduler's features start from. ``queue`` is SGLang's prefill bootstrap queue or decode preallocation queue."""
+    """What a scheduler's features start from.
+
+    Attributes:
+        queue: SGLang's prefill bootstrap queue or decode preallocation queue, or the ``Pools`` of a plain scheduler.
+        manager: None in a plain scheduler.
+    """
 
     queue: Any
-    manager: Manager
+    manager: Manager | None = None
+
+    @property
+    def role(self) -> Role:
+        return self.manager.role if self.manager else Role.BOTH
+
+    def list_buffers(self, feature: OptionalFeature) -> Any:
+        """Return SGLang's ``KVArgs`` for ``feature``. Raises FeatureUnavailableError."""
+        if self.manager:
+            return self.manager.kv_args
+        get_features().require(feature, Place.PLAIN)
+        try:
+            return plain.list_buffers(self.queue)
+        except Exception as error:  # noqa: BLE001 - A plain server can have pools that SGLang cannot list for a transfer.
+            raise FeatureUnavailableError(f"the KV pool cannot be read: {error!r}") from None
 
 
 def create_manager(queue: Any, *args: Any) -> Manager:
@@ -40,6 +63,17 @@ def create_manager(queue: Any, *args: Any) -> Manager:
     elif queue.scheduler.enable_hierarchical_cache:
         features.start(Place.HICACHE_PREFILL, rank)
     return manager
+
+
+def join_pool(scheduler: Any) -> None:
+    """Start the features that apply to a plain scheduler, and announce it through its sidecar."""
+    protect_routed_experts()
+    get_identity()
+    rank = Rank(plain.find_pools(scheduler))
+    features = get_features()
+    features.start(Place.SCHEDULER, rank)
+    features.start(Place.PLAIN, rank)
+    scheduler.kvferry_membership = Membership(scheduler)
 
 
 def require_equal_features(rank: Rank) -> None:
@@ -67,6 +101,12 @@ def start_failover(rank: Rank) -> None:
     reports.install(rank.queue.scheduler, get_weights_name)
 
 
+def start_plain_failover(rank: Rank) -> None:
+    from kvferry.workers.sglang.compat import reports
+
+    reports.follow_prefills(rank.queue.scheduler, get_weights_name)
+
+
 def start_move_admission(rank: Rank) -> None:
     from kvferry.workers.sglang.compat import admission
 
@@ -82,7 +122,7 @@ def start_moves(rank: Rank) -> None:
 def start_audits(rank: Rank) -> None:
     from kvferry.workers.sglang.audit import install_audit
 
-    install_audit(rank.queue, rank.manager.kv_args)
+    install_audit(rank.queue, rank.list_buffers(OptionalFeature.AUDITS))
 
 
 def start_cache_feed(rank: Rank) -> None:
@@ -96,7 +136,7 @@ def start_withdrawal(rank: Rank) -> None:
         raise FeatureUnavailableError("SGLANG_RUST_SERVER replaces the API server that receives withdrawals")
     from kvferry.workers.sglang.compat.withdrawal import SchedulerHooks
 
-    identity = rank.manager.identity
+    identity = get_identity()
     identity.withdrawal_salt = ""
     SchedulerHooks(rank.queue.scheduler, identity.set_withdrawal_salt)
 
@@ -104,7 +144,7 @@ def start_withdrawal(rank: Rank) -> None:
 def start_pauses(rank: Rank) -> None:
     from kvferry.workers.sglang.compat import pauses
 
-    pauses.install(rank.queue, is_prefill=rank.manager.role.prefills)
+    pauses.install(rank.queue, rank.role)
 
 
 def start_nan_recovery(rank: Rank) -> None:
@@ -114,8 +154,10 @@ def start_nan_recovery(rank: Rank) -> None:
     from kvferry.workers.sglang.audit.layers import Layers, Prompt
     from kvferry.workers.sglang.compat.nans import NanRecovery
 
+    args = rank.list_buffers(OptionalFeature.NAN_RECOVERY)
+
     def count_finite(tokens: Sequence[int], slots: Any, row: int) -> int:
-        layers = Layers(*view_entries(rank.queue, rank.manager.kv_args), 0, parallel.attn_tp_rank)
+        layers = Layers(*view_entries(rank.queue, args), 0, parallel.attn_tp_rank)
         return layers.count_finite(Prompt(tokens, slots, row, 0))
 
     NanRecovery(rank.queue.scheduler, count_finite)
@@ -128,6 +170,8 @@ def start_early_sends(rank: Rank) -> None:
 
 
 def start_idle_waits(rank: Rank) -> None:
+    if rank.manager is None:  # It never waits for a hand-off.
+        return
     # With a longer interval, the scheduler would sleep several times between two polls, and so notice finished transfers late.
     if get_disagg().disaggregation_decode_polling_interval > 1:
         raise FeatureUnavailableError("--disaggregation-decode-polling-interval is above 1", is_expected=True)

@@ -9,6 +9,7 @@ from typing import Any, cast
 from kvferry.common.protocol.hit_counts import HitCount
 from kvferry.common.protocol.trails import Feature
 from kvferry.workers.adapter_receipts import ReceiptMiddleware
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.hit_counts import HitCounter
 from kvferry.workers.liveness import LivenessMiddleware
 from kvferry.workers.resume.timing import TokenizeTimer
@@ -27,6 +28,8 @@ def start_failover(server: ApiServer) -> None:
 
 
 def start_moves(server: ApiServer) -> None:
+    if hooks.is_pooled():
+        raise FeatureUnavailableError("SGLang hands off only with --disaggregation-mode", is_expected=True)
     from kvferry.workers.sglang.resume.offers import Offers
     from kvferry.workers.sglang.resume.server import ServerAdapter
 

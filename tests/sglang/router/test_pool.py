@@ -1,0 +1,102 @@
+"""Plain servers, which have no ``--disaggregation-mode``, serve as a pool."""
+
+import json
+import random
+
+import pytest
+
+from tests.fakes.locating import LOCATE_PATH, build_lookup, count_engine_blocks
+from tests.fakes.verify import ADMIN_KEY, call, check_passes, count_stored, select
+from tests.sglang.support.checks import PROMPTS, assert_idle, generate_all, read_tokens, rooms
+from tests.sglang.support.servers import PAGE_SIZE, Servers, http, list_urls, wait_for_instances, wait_until
+
+
+def draw_prompt(name, num_tokens):
+    return random.Random(name).choices(range(256), k=num_tokens)
+
+
+def test_pool_gives_a_single_servers_tokens(pool):
+    assert generate_all(pool.router, PROMPTS) == read_tokens(pool.single.generate(PROMPTS))
+    assert_idle(*pool.instances)
+
+
+def test_next_turn_goes_to_the_server_that_caches_its_prefix(pool):
+    """The first turns bypass the router, so only the servers' feeds can tell it where they are."""
+    for number, member in enumerate(pool.instances * 2):
+        prompt = draw_prompt(f"turn {number}", 12 * PAGE_SIZE)
+        member.generate(prompt, 1).raise_for_status()
+        wait_until(lambda prompt=prompt: count_mirrored(pool.router, prompt) == 12, "the router has the prefix", 30)
+        assert pool.router.generate([*prompt, 1, 2], 1).json()["meta_info"]["cached_tokens"] == len(prompt)
+
+
+def count_mirrored(router, prompt):
+    return count_engine_blocks(http.post(router.url + LOCATE_PATH, **build_lookup(prompt)))
+
+
+def test_servers_that_are_listed_in_both_roles_form_a_pool(pool):
+    """One of them has no plug-in."""
+    pool.single.mode = "both"
+    instances = pool.instances[0], pool.single
+    router = pool.servers.start_router("by-url", "--engine=sglang", *list_urls(*instances))
+    wait_for_instances(router, *instances)
+    assert generate_all(router, PROMPTS[:8]) == read_tokens(pool.single.generate(PROMPTS[:8]))
+    router.kill()
+
+
+def test_verify_passes(pool):
+    checks = ("memory", "peer", "load", "turn", "move", "failover")
+    check_passes(pool.router.url, checks, select(*checks))
+
+
+def test_prefix_travels_through_the_store(pool):
+    writer, reader = pool.instances
+    prompt = draw_prompt("travels", 20 * PAGE_SIZE + 1)
+    expected = read_tokens(writer.generate(prompt))
+    wait_until(lambda: count_stored(pool.router.url, prompt) == 20, "the prefix is stored", 30)
+    writer.post("/pause_generation", mode="in_place").raise_for_status()
+    try:
+        wait_until(lambda: "paused" in list_states(pool.router), "the router knows of the pause", 30)
+        response = pool.router.generate(prompt)
+    finally:
+        writer.post("/continue_generation").raise_for_status()
+    assert read_tokens(response) == expected
+    assert response.json()["meta_info"]["cached_tokens_details"]["storage"] == 20 * PAGE_SIZE
+    wait_until(lambda: list_states(pool.router) == ["ready", "ready"], "the pause has ended", 30)
+    assert_idle(writer, reader)
+
+
+def list_states(router):
+    return [each["state"] for each in call(router.url, "ListInstances")["instances"]]
+
+
+@pytest.mark.extended
+@pytest.mark.healthy_fleet
+def test_data_parallel_server_with_its_own_sidecar_serves_beside_fixed_roles(reference, tmp_path, model):
+    with Servers(tmp_path, model) as servers:
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        options = {"router": router, **servers.audit_options}
+        sidecar = json.dumps({"directory": router.directory, "node": "plain"})
+        flags = "--dp-size=2", "--chunked-prefill-size=128"
+        plain = servers.start_instance(
+            "plain", "both", *flags, is_managed=True, KVFERRY_SIDECAR=sidecar, SGLANG_CPU_OMP_THREADS_BIND="0|1", **options
+        )
+        pair = [servers.start_instance(role, role, **options) for role in ("prefill", "decode")]
+        servers.verify_fleet(plain, *pair)
+        wait_for_instances(router, plain, *pair)
+        assert not router.get("/ready").json()["incompatible"]
+        expected = read_tokens(reference.wait().generate(PROMPTS))
+        assert generate_all(router, PROMPTS) == expected
+        assert router.sum_metric("kvferry_request_retries_total") == 0
+        assert 0 < router.sum_metric("kvferry_handoffs_total") < len(PROMPTS)
+        checks = ("hand-off", "load", "turn", "failover")
+        check_passes(router.url, checks, select(*checks))
+
+        pair[0].kill()
+        wait_until(lambda: not router.get("/ready").json()["prefill"].get(pair[0].url), "the prefill instance is gone")
+        assert router.get("/ready").status_code == 200
+        for rank in (1, 1, 0):
+            prompt = draw_prompt(f"rank {next(rooms)}", 4 * PAGE_SIZE)
+            plain.generate(prompt, 1, routed_dp_rank=rank).raise_for_status()
+            wait_until(lambda prompt=prompt: count_mirrored(router, prompt) == 4, "the router has the prefix", 30)
+            details = router.generate([*prompt, 1], 1).json()["meta_info"]
+            assert (details["dp_rank"], details["cached_tokens"]) == (rank, len(prompt))
