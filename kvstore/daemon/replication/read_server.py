@@ -25,7 +25,7 @@ from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.pool import prompts
 from kvferry.transfer.transport import TrafficClass
-from kvferry.types import OwnerId
+from kvferry.types import NodeAddress, OwnerId
 
 __all__ = ["ReadServer"]
 
@@ -76,7 +76,7 @@ class ReadServer:
         self._disk_lock = asyncio.Lock()
         self._disk_cost = Cost()
         self._relayed = 0  # The number of blocks reserved for disk restores on behalf of peers.
-        self._num_in_flight = 0
+        self._readers: list[NodeAddress] = []  # The reader of each pull in flight.
         self._numbers = count(1)
 
     async def serve(self, pull: StorePull, ticket: Ticket | None, on_sent: OnSent = lambda answer: None) -> PullAnswer:
@@ -107,11 +107,11 @@ class ReadServer:
         deadline = self.state.clock.now() + seconds
         send = _Send(pull, keys, ticket, generation, deadline, lambda report: on_sent(PullAnswer(num_found, chosen, report)))
         is_busy = self.pushes.num_in_flight >= _BUSY_TRANSFERS
-        self._num_in_flight += 1
+        self._readers.append(ticket.target)
         try:
             num_stored, report = await self._send(send, None if pull.heads else self.disk)
         finally:
-            self._num_in_flight -= 1
+            self._readers.remove(ticket.target)
         if report is None:
             return PullAnswer(num_stored)
         if not pull.is_background and not pull.heads:
@@ -124,8 +124,10 @@ class ReadServer:
         if not same_blocks(ticket.layout, store.layout):
             why = "this node caches a different shard of the model"
             raise LayoutMismatchError("cannot serve the read", where=self._locate(), why=why)
-        if self._num_in_flight >= _MAX_READS:
-            what = f"{_MAX_READS} remote reads are already in flight"
+        # A full pool still serves a reader up to an equal share, so that a slow or frozen one cannot keep the others out.
+        readers = self._readers
+        if len(readers) >= _MAX_READS and readers.count(ticket.target) >= _MAX_READS // len({*readers, ticket.target}):
+            what = f"{len(readers)} remote reads are already in flight"
             raise OverloadedError(what, where=self._locate(), hint="Use another replica.")
 
     def _locate(self) -> Where:

@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import OverloadedError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.slots import ProgressCallback
@@ -219,6 +219,28 @@ async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(nod
     assert await asyncio.gather(*stalled) == [PullAnswer(2, report=REPORT)] * 2
     assert await lender.serve(*wanted(1, 5.0, first=4)) == PullAnswer(1, report=REPORT), "they have given their blocks back"
     assert all_free(node)
+
+
+@pytest.mark.parametrize(
+    ("readers", "served"), [("aaaaabbbcc", "aaaabbc"), ("abcdeab", "abcd")], ids=["one takes all", "one each"]
+)
+async def test_full_pool_serves_each_reader_up_to_an_equal_share(node, engine, monkeypatch, readers, served):
+    monkeypatch.setattr(lender_module, "_MAX_READS", 4)
+    engine.handoff.ends = False
+    memory = disk(node, 1)
+    await memory.bring(KEYS, 0)
+    lender = lending(node, memory)
+    reads = []
+    for name in readers:
+        pull, ticket = wanted(1, 120.0)
+        ticket = replace(ticket, target=replace(READER, node=NodeId(name)))
+        reads.append(asyncio.create_task(lender.serve(pull, ticket)))
+    await sent(engine, *[PagesReady(0, LAYOUT.layers, 0, LAYOUT.block_tokens)] * len(served))
+    engine.handoff.result.set_result(REPORT)
+    answers = await asyncio.gather(*reads, return_exceptions=True)
+    admitted = [name for name, answer in zip(readers, answers, strict=True) if not isinstance(answer, OverloadedError)]
+    assert "".join(admitted) == served
+    assert await lender.serve(*wanted(1, 120.0)) == PullAnswer(1, report=REPORT)
 
 
 async def test_peer_read_from_disk_leaves_half_of_the_free_blocks_for_local_requests(node: CachePool) -> None:
