@@ -32,22 +32,29 @@ ABORTED_CALLS = (
 )
 
 numbers = count()
+on_both = pytest.mark.parametrize("rig", ["roles", "pool"], indirect=True)
 
 
 @pytest.fixture(scope="module")
-def rig(tmp_path_factory, model):
-    """A router over a prefill instance with a store and small chunks, and two decode instances. Tests leave them healthy."""
+def rig(request, tmp_path_factory, model):
+    """A router over a prefill instance with a store and small chunks, and two decode instances. Tests leave them healthy.
+
+    With the parameter "pool", all three are plain servers with stores.
+    """
+    is_pool = getattr(request, "param", "roles") == "pool"
+    first, other = ("both", "both") if is_pool else ("prefill", "decode")
     directory = tmp_path_factory.mktemp("training")
     with Servers(directory, model) as servers, mock.patch.dict(os.environ, SGLANG_ADMIN_API_KEY=ADMIN_KEY):
         router = servers.start_router("router", f"--admin-key={verify.ADMIN_KEY}")
         options = {"router": router, "KVFERRY_ADMIN_KEY": verify.ADMIN_KEY}
         flags = "--load-snapshot-publish-interval=1", "--enable-return-hidden-states"
-        prefill = servers.start_instance("p", "prefill", *flags, "--chunked-prefill-size=128", has_store=True, **options)
+        prefill = servers.start_instance("p", first, *flags, "--chunked-prefill-size=128", has_store=True, **options)
         decodes = [
-            servers.start_instance("d0", "decode", *flags, **options),
-            servers.start_instance("d1", "decode", *flags, overlaps=True, **options),
+            servers.start_instance("d0", other, *flags, has_store=is_pool, **options),
+            servers.start_instance("d1", other, *flags, has_store=is_pool, overlaps=True, **options),
         ]
         instances = [prefill, *decodes]
+        decodes = instances if is_pool else decodes
         for server in (*instances, router):
             server.wait()
         yield SimpleNamespace(
@@ -127,7 +134,9 @@ def handing_off(rig, pool, send):
 def decoding(rig, pool, *, stream):
     """Yield the future of a rollout that is generating, for as long as the block lasts."""
     assert_idle(*rig.instances)
-    with slowed(rig.decodes[0], 0.1), slowed(rig.decodes[1], 0.1):
+    with contextlib.ExitStack() as stack:
+        for decode in rig.decodes:
+            stack.enter_context(slowed(decode, 0.1))
         rollout = pool.submit(roll_out, rig.router.url, draw_prompt(1), 200, stream=stream)
         wait_until(lambda: any(map(count_running, rig.decodes)), "decoding starts")
         yield rollout
@@ -177,6 +186,7 @@ def save_broken(checkpoint, directory):
     return str(path.parent)
 
 
+@on_both
 def test_version_stays_identified_exactly_if_the_weights_are_still_its_own(rig, tmp_path):
     update = update_directly(rig)
     version = update["weight_version"]
@@ -298,6 +308,7 @@ def test_update_without_a_pause_holds_up_no_other_instance(rig):
 
 
 @pytest.mark.parametrize("fields", [{"return_hidden_states": "last"}, {"prompt": PROMPTS[2:4]}])
+@on_both
 def test_response_without_a_trail_names_its_weights(rig, fields):
     version = update_directly(rig)["weight_version"]
     response = rig.router.post("/v1/completions", **{"model": "tiny", "prompt": PROMPTS[2], "temperature": 0} | fields)
@@ -307,6 +318,7 @@ def test_response_without_a_trail_names_its_weights(rig, fields):
 @pytest.mark.usefixtures("wanting")
 @pytest.mark.parametrize("rolling", [False, True])
 @pytest.mark.parametrize("in_flight", ["keep", "abort"])
+@on_both
 def test_update_through_the_router_keeps_or_aborts_a_running_stream(rig, in_flight, rolling):
     old = update_directly(rig)["weight_version"]
     version, path = create_update(rig).values()
@@ -322,6 +334,7 @@ def test_update_through_the_router_keeps_or_aborts_a_running_stream(rig, in_flig
 
 @pytest.mark.usefixtures("wanting")
 @pytest.mark.parametrize("source", ["checkpoint", "handle"])
+@on_both
 def test_previous_version_serves_again_after_a_failed_load(rig, source, tmp_path):
     version, path = create_update(rig).values()
     verify.call(rig.router.url, "UpdateWeights", version=version, checkpoint=path)
@@ -336,6 +349,7 @@ def test_previous_version_serves_again_after_a_failed_load(rig, source, tmp_path
 
 
 @pytest.mark.usefixtures("wanting")
+@on_both
 def test_twenty_steps_under_traffic_survive_a_replaced_instance_and_a_restarted_router(rig):
     def restart(server):
         server.kill()

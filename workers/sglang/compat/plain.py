@@ -112,8 +112,6 @@ def find_store_socket_dir(scheduler: Any) -> str | None:
 
 def list_completed_prompts(batch: Any) -> list[Any]:
     """Return the requests of a batch whose prompts its step completes."""
-    if not batch.forward_mode.is_extend():
-        return []
     return [each for each in list_prefills(batch) if each is not batch.chunked_req]
 
 
@@ -121,7 +119,7 @@ def list_prefills(batch: Any) -> list[Any]:
     """Return the requests of which a batch computes the prompt, or a chunk of it. A mixed batch decodes the others."""
     if not batch.forward_mode.is_extend():
         return []
-    decoding = batch.decoding_reqs or ()
+    decoding = set(batch.decoding_reqs or ())
     return [each for each in batch.reqs if each not in decoding]
 
 
