@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import logging
 import socket
+from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from aiohttp import HttpVersion11, web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -15,7 +17,7 @@ from kvferry.clock import SystemClock
 from kvferry.common.metrics import Metrics
 from kvferry.common.supervisor import essential
 from kvferry.config import RouterConfig
-from kvferry.errors import UnknownModelError
+from kvferry.errors import NoWorkersError, UnknownModelError
 from kvferry.kvstore.directory import Directory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import page, views
@@ -60,7 +62,8 @@ class Router:
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
         self.cluster.cipher.list_secrets = self.authenticator.list_secrets
-        self.cluster.catalog.expect(config.expected_models, config.engine.value)
+        self.cluster.catalog.expect((*config.expected_models, *config.scale_to_zero), config.engine.value)
+        self.cluster.on_demand.names = frozenset(config.scale_to_zero)
         self.backend = CombinedBackend(self.cluster, config)
         self._prompts = PromptExchange(
             cipher=self.cluster.cipher, clock=self.cluster.clock, directory=self.cluster.directory, shared=self.cluster.shared
@@ -180,7 +183,7 @@ class Router:
         await self.backend.close()
 
     async def _get_models(self, request: web.Request) -> web.Response:
-        status, body = await self.backend.list_models(get_engine_headers(request))
+        status, body = await self._list_models(get_engine_headers(request))
         if status != 200 or not request.match_info.get("name"):
             return json_response(body, status)
         name = self.backend.resolve_model(request.match_info["name"])
@@ -188,6 +191,21 @@ class Router:
             return json_response(card)
         self.cluster.require_listing(name)
         raise UnknownModelError(f"model: {name!r} does not exist", hint="See /v1/models.", field="model")
+
+    async def _list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Add the models that are scaled to zero to the instances' lists, so that clients can still choose them."""
+        at_zero = self.cluster.on_demand.list_at_zero()
+        try:
+            status, body = await self.backend.list_models(headers)
+        except NoWorkersError:
+            if not at_zero:
+                raise
+            status, body = 200, {"object": "list", "data": []}
+        if status == 200:
+            listed = {card["id"] for card in body["data"]}
+            for name in sorted(set(at_zero) - listed):
+                body["data"].append({"id": name, "object": "model", "created": 0, "owned_by": "kvferry"})
+        return status, body
 
     async def _refuse(self, path: str, _: web.Request) -> web.Response:
         raise self.backend.explain_refusal(path)
@@ -206,9 +224,10 @@ class Router:
 
     async def _get_ready(self, request: web.Request) -> web.Response:
         if not has_role(request, KeyRole.VIEWER):  # The details take time in a large fleet, and probes are frequent.
-            is_ready = self.cluster.registry.is_ready()
+            is_ready = self.cluster.is_ready()
             return json_response({"ready": is_ready}, 200 if is_ready else 503)
         body = views.readiness(self.cluster.registry, self.cluster.directory_error, self.cluster.peers.sum_work())
+        body["ready"] = self.cluster.is_ready()
         body["warnings"] += self.cluster.shared.faults.warnings
         body["warnings"] += self.admin.withdrawer.list_warnings()
         body["warnings"] += self.cluster.peers.list_loop_warnings()

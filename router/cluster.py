@@ -108,6 +108,7 @@ class Cluster:
         self.running = RunningClock(clock)
         self.metrics = metrics
         self.gate = Gate(self.scheduler, clock, metrics, self.running)
+        self.on_demand = self.gate.controller.on_demand
         self.shared = SharedState(clock, open_store(directory))
         self.peers = Peers(self.shared, self.registry, self.gate.controller, clock.now)
         self.cipher = Cipher()
@@ -124,6 +125,7 @@ class Cluster:
         self._listing: tuple[NodeInfo, ...] = ()
         self._listings: Listings | None = None  # None until the directory is first polled.
         self._listed_at = clock.now()
+        self._has_surveyed = False  # Whether the directory has been read, and its instances probed.
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
@@ -162,6 +164,10 @@ class Cluster:
             if link := getattr(self.directory, "link", None):
                 _ = tasks.create_task(self.shared.faults.run(link, self.get_directory_error))
             await self._keep_probing(backend, tasks)
+
+    def is_ready(self) -> bool:
+        """Return whether the router should get requests. Those for a model that is scaled to zero are what starts it."""
+        return self.registry.is_ready() or (self._has_surveyed and bool(self.on_demand.names))
 
     @restarting("health checks")
     async def _keep_probing(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
@@ -237,7 +243,8 @@ class Cluster:
                 )
             if error := self._explain_mismatch(demand, failures):
                 raise error
-            may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
+            is_expected = self.registry.is_away(demand.model) or self.on_demand.find_base(demand.model) is not None
+            may_return = (max_tokens is not None or is_expected) and not failures.decodes
             now = started + self.running.count_running(started)
             max_absence = started + _ABSENCE_SECONDS
             paused = self._list_awaited(demand, failures)
@@ -410,6 +417,8 @@ class Cluster:
                     workers = {node.worker.target for node in listing if node.worker}
                     await self.channels.close_idle(workers | {node.control for node in listing})
                 self.registry.expire(self.clock.now())
+                if not self._has_surveyed:
+                    self._has_surveyed = all(each.was_probed or not any(each.pairs) for each in self.registry.records.values())
             await asyncio.sleep(_POLL_SECONDS)
 
     def _start_probes(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:

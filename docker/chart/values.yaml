@@ -58,17 +58,18 @@ both:
   replicas: 2 # null leaves the count to an autoscaler of your own
   autoscaling: # needs KEDA and monitoring.prometheusUrl, and replaces `replicas`
     enabled: false
-    minReplicas: 2
+    minReplicas: 2 # with 0, an idle model has no pods, and its first requests wait for one
     maxReplicas: 8
-    target: 0.7 # the kvferry_pool_pressure to keep
-    query: "" # default: that metric as monitoring.serviceMonitor scrapes it
+    target: 0.7 # how busy to keep the instances
+    query: "" # a mean per instance, in place of kvferry_pool_needed_instances as monitoring.serviceMonitor scrapes it
     behavior: {} # as in a HorizontalPodAutoscaler
   engine: {}
   sidecar: {}
   pod: {}
 prefill:
   replicas: 1
-  autoscaling: {enabled: false, minReplicas: 1, maxReplicas: 4, target: 0.3, query: "", behavior: {}}
+  # Without a target, the instances are kept 70% busy. A target is the kvferry_pool_pressure to keep, unless minReplicas is 0.
+  autoscaling: {enabled: false, minReplicas: 1, maxReplicas: 4, query: "", behavior: {}}
   engine: {}
   sidecar: {}
   pod: {}

@@ -14,7 +14,9 @@ groups:
           description: Check the process and its network policy.
 
       - alert: KvferryNoDecodeInstance
-        expr: kvferry_requests_running unless on (job, instance) kvferry_nodes{role=~"decode|both", state="ready"} > 0
+        expr: |
+          kvferry_requests_running unless on (job, instance) kvferry_nodes{role=~"decode|both", state="ready"} > 0
+            unless on (job, instance) kvferry_model_scaled_to_zero
         for: 5m
         labels:
           severity: critical
@@ -55,7 +57,9 @@ groups:
           description: The dashboard's Overview gives the cause, the limit and the tenants.
 
       - alert: KvferryModelUnavailable
-        expr: max by (namespace, job, model) (kvferry_model_instances{role="decode"}) == 0
+        expr: |
+          max by (namespace, job, model) (kvferry_model_instances{role="decode"}) == 0
+            unless on (namespace, job, model) kvferry_model_scaled_to_zero
         for: 2m
         labels:
           severity: critical

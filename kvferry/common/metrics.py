@@ -69,7 +69,14 @@ TABLE: tuple[Metric, ...] = (
         "pool_pressure",
         Kind.GAUGE,
         ("model", "role"),
-        "Load of the instances that prefill or decode, or with role both, of a whole pool. At 1, requests start to wait.",
+        "Load of the instances that prefill or decode, or with role both, of a whole pool. At 1, requests start to wait. "
+        "Above that, it is the capacity that the arrivals need.",
+    ),
+    Metric(
+        "pool_needed_instances",
+        Kind.GAUGE,
+        ("model", "role"),
+        "Instances of a role that the arrivals would keep fully busy, with a bounded share for the queue. 0 for an idle model.",
     ),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
@@ -145,6 +152,12 @@ TABLE: tuple[Metric, ...] = (
     Metric("model_tpot_seconds", Kind.HISTOGRAM, ("model", "tenant"), "TPOT by model and tenant.", _TPOT_SECONDS),
     Metric("model_tokens", Kind.COUNTER, ("model", "tenant", "kind"), "Prompt and completion tokens by model and tenant."),
     Metric("model_instances", Kind.GAUGE, ("model", "role"), "Ready instances that can prefill or decode for a model."),
+    Metric(
+        "model_scaled_to_zero",
+        Kind.GAUGE,
+        ("model",),
+        "1 while a model of `--scale-to-zero` has no ready instance, and no request waits for one.",
+    ),
     Metric("duty_instances", Kind.GAUGE, ("model", "duty"), "Instances of role both by what they mostly do: prefill or decode."),
     Metric("duty_changes", Kind.COUNTER, ("model", "duty"), "Times that an instance of role both took up other main work."),
     Metric(

@@ -162,9 +162,17 @@ class RouterConfig(AdmissionOptions):
         values.list_of(str),
         metavar="NAME",
     )
+    scale_to_zero: tuple[str, ...] = routing_option(
+        (),
+        "Models whose instances an autoscaler starts on demand. While one has none, the router stays ready, and the model's "
+        "requests wait for up to 30 minutes.",
+        values.list_of(str),
+        metavar="NAME",
+    )
     engine: Engine = routing_option(
         Engine.VLLM,
-        "Engine of the --prefill and --decode instances. Sidecars announce the engine of theirs.",
+        "Engine of the --prefill and --decode instances, and of models that have had no instance yet. Sidecars "
+        "announce the engine of theirs.",
         partial(values.parse_enum, members=(Engine.VLLM, Engine.SGLANG)),
         variable="ROUTER_ENGINE",
         metavar="{vllm,sglang}",

@@ -87,8 +87,12 @@ def describe_cluster(
     peers: Peers,
     registry: Registry,
     shared: SharedState,
+    scaled_to_zero: Sequence[str] = (),
 ) -> pb.GetClusterResponse:
-    """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
+    """Return the links and warnings. ``notices`` are additional warnings about the whole cluster.
+
+    The models that are ``scaled_to_zero`` lack instances on purpose, and no request waits for them.
+    """
     instances = describe_instances(members, health, with_gone=True, described=described)
     models = assess_models(registry)
     links = _describe_links(registry, members, {each.name: each for each in instances})
@@ -106,7 +110,9 @@ def describe_cluster(
     problems += [("warning", "", text) for text in registry.stalled_links.list_warnings()]
     is_loading = any(each.name in loading.names and each.state != "ready" for each in instances)
     is_first_start = is_loading and not any(map(loading.was_paired, models))
-    is_down = not (registry.can_serve() or registry.is_directory_only() or is_first_start)
+    is_serving = registry.can_serve() or bool(scaled_to_zero)
+    is_idle = bool(scaled_to_zero) and not registry.records
+    is_down = not (is_serving or registry.is_directory_only() or is_first_start)
     outages = set()
     for model, coverage in models.items():
         if (gap := coverage.why) and (is_down or not loading.is_awaited(model)):
@@ -120,12 +126,13 @@ def describe_cluster(
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]
     problems += [("warning", "", clash) for clash in registry.name_clashes.warnings]
+    problems += [("warning", "", f"Model {model} is scaled to zero. Its next request starts it.") for model in scaled_to_zero]
     problems += [("warning", "", notice) for notice in notices]
     problems.sort(key=lambda each: each[0] != "error")
     return pb.GetClusterResponse(
-        ready=registry.is_ready(),
-        serving=registry.can_serve(),
-        whole=is_whole(registry),
+        ready=registry.is_ready() or is_idle,
+        serving=is_serving,
+        whole=is_whole(registry) or is_idle,
         models=sorted({each.model for each in instances if each.state != "gone"} - {""}),
         warnings=[
             pb.ClusterWarning(severity=level, instance=name, message=text, affects_clients=text in outages)

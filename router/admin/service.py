@@ -415,6 +415,7 @@ class AdminService:
             peers=self._peers,
             registry=self._registry,
             shared=self._shared,
+            scaled_to_zero=self.traffic.list_scaled_to_zero(),
         )
         response.warnings.extend(self.traffic.list_warnings())
         response.warnings.extend(map(describe_lost_hits, filter(is_degrading, features_off)))

@@ -21,7 +21,7 @@ from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import ErrorCause, TimeSeries
 from kvferry.router.admission.gate import Gate
 from kvferry.router.admission.peers import Peers
-from kvferry.router.admission.pressure import Pressure, measure_pressure
+from kvferry.router.admission.pressure import Pressure, list_scaled_to_zero, measure_pressure
 from kvferry.router.api.accounting import Accounting
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account, find_base_model
 from kvferry.router.fleet.registry import Registry
@@ -136,11 +136,15 @@ class Traffic:
         fixed = {model: each for model, each in pressures.items() if each.both is None}
         roles = {model: "prefill" if each.prefill > each.decode else "decode" for model, each in fixed.items()}
         models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
-        absences = map(describe_absence, self._list_absent())
+        on_demand = self._gate.controller.on_demand
+        absences = [describe_absence(model) for model in self._list_absent() if not on_demand.is_at_zero(model)]
         warnings = [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
         if self._peers.has_earlier_release():
             warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
         return warnings
+
+    def list_scaled_to_zero(self) -> list[str]:
+        return list_scaled_to_zero(self._gate.controller, self._clock.now(), self._peers.sum_work())
 
     def update_gauges(self) -> None:
         self.track()

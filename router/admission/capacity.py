@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvferry.router.admission.lanes import Lane
 from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.on_demand import OnDemand
 from kvferry.router.admission.queue import Entry
 from kvferry.router.admission.room import awaits_first_timing, exceeds_slow_start, has_decode_room, has_prefill_room
 from kvferry.router.fleet.instances import ANY_MODEL
@@ -40,9 +41,12 @@ class Capacity:
         self.limits = limits
         self.num_routers = 1
         self.refused: dict[Entry, float] = {}
+        self.on_demand = OnDemand(scheduler.registry)
         self._scheduler = scheduler
 
     def must_wait(self, demand: Demand, headroom: Headroom, now: float) -> bool:
+        if self.on_demand.awaits_instance(demand):
+            return True
         if not has_prompt(demand):
             return False
         best = self.predict(demand, now) if self.limits.tpot_objective else None
@@ -148,7 +152,8 @@ class Capacity:
         registry = self._scheduler.registry
         ready = next(registry.find_ready(demand.model, demand.engine), None)
         record = next(iter(ready[1] if ready else registry.find_standalone(demand.model, demand.engine)), None)
-        return Lane(demand.engine, record.instance.models[0] if record else ANY_MODEL, demand.aggregated)
+        base = self.on_demand.find_base(demand.model) or (record.instance.models[0] if record else ANY_MODEL)
+        return Lane(demand.engine, base, demand.aggregated)
 
     def count_prefills(self, demand: Demand) -> int:
         """Return the number of instances that share a request's prefill load, which is at least 1."""

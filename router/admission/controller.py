@@ -11,6 +11,7 @@ from kvferry.router.admission import shedding
 from kvferry.router.admission.capacity import Capacity, Headroom
 from kvferry.router.admission.lanes import Lanes
 from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.on_demand import MAX_START_SECONDS
 from kvferry.router.admission.queue import Entry, TenantQueue
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.admission.shares import Shares
@@ -56,7 +57,9 @@ class Controller:
         self._capacity = Capacity(scheduler, limits)
         self._lanes = Lanes()
         self._mean_duration = 0.0
+        self.on_demand = self._capacity.on_demand
         self.queues = self._lanes.queues
+        self.growths = self._lanes.growths
         self.waiting = self._lanes.waiting
         self.running = self._lanes.running
 
@@ -95,7 +98,7 @@ class Controller:
             entry.prefill_seconds = prediction.plan.compute
         if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
             may_run = self._pick([entry], now) is entry
-        self._lanes.enqueue(entry, lane, self.limits.weights)
+        self._lanes.enqueue(entry, lane, self.limits.weights, now)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
             return rejection
         if may_run or self._may_overtake(entry, now):
@@ -138,6 +141,8 @@ class Controller:
 
     def find_progress(self, entry: Entry) -> float:
         """Return when an instance that a request waits for was last seen to work."""
+        if self.on_demand.awaits_instance(entry.demand):  # Its patience lasts for as long as an instance may take to start.
+            return entry.arrived + max(0.0, MAX_START_SECONDS - entry.patience)
         if self.limits.max_requests:  # Requests for any model hold the slots.
             records = list(self._scheduler.registry.records.values())
         else:

@@ -12,7 +12,7 @@ from kvferry.common.open_files import create_limit_error
 from kvferry.config.admission import AdmissionOptions
 from kvferry.errors import OverloadedError
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
-from kvferry.router.admission.pressure import Work, measure_pressure
+from kvferry.router.admission.pressure import Work, list_scaled_to_zero, measure_needed_instances, measure_pressure
 from kvferry.router.admission.rejections import create_rejection
 from kvferry.router.admission.waiters import Waiters
 from kvferry.router.fleet.lag import RunningClock
@@ -22,7 +22,7 @@ __all__ = ["Entry", "Gate"]
 
 # OpenAI's clients ignore a longer Retry-After.
 _MAX_RETRY_SECONDS = 60
-_GAUGES = ("pool_pressure", "queued_requests", "queued_tokens")
+_GAUGES = ("pool_pressure", "pool_needed_instances", "queued_requests", "queued_tokens", "model_scaled_to_zero")
 
 
 class Gate:
@@ -96,7 +96,12 @@ class Gate:
         rejection = self._waiters.submit(entry)
         if entry in self.controller.waiting:
             rejection = await self._wait(entry, on_upcoming)
-        return self.reject(rejection.cause, rejection.retry_seconds) if rejection else None
+        if rejection is None:
+            return None
+        error, retry_after = self.reject(rejection.cause, rejection.retry_seconds)
+        if rejection.cause is Cause.TIMEOUT and self.controller.on_demand.awaits_instance(entry.demand):
+            error.hint = "The model is scaled to zero, and no instance has started in time. Retry later, or check its autoscaler."
+        return error, retry_after
 
     def leave(self, entry: Entry) -> None:
         self._waiters.leave(entry)
@@ -106,7 +111,7 @@ class Gate:
         self._waiters.wake()
 
     def update_gauges(self, others: Work | None = None) -> None:
-        gauges = pressure, requests, tokens = [self._metrics.gauge(name) for name in _GAUGES]
+        gauges = pressure, needed, requests, tokens, at_zero = [self._metrics.gauge(name) for name in _GAUGES]
         for gauge in gauges:
             gauge.clear()
         self._scheduler.pools.update(self._now())
@@ -117,6 +122,11 @@ class Gate:
                 pressure.labels(model, "both").set(pool.both)
             requests.labels(model).set(pool.num_queued)
             tokens.labels(model).set(pool.queued_tokens)
+        for model, roles in measure_needed_instances(self._scheduler, self.controller, self._now(), others).items():
+            for role, num_instances in roles.items():
+                needed.labels(model, role.value).set(num_instances)
+        for model in list_scaled_to_zero(self.controller, self._now(), others):
+            at_zero.labels(model).set(1)
 
     async def _wait(self, entry: Entry, on_upcoming: Callable[[], None] | None) -> Rejection | None:
         started = self._now()

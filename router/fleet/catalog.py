@@ -47,7 +47,7 @@ class Catalog:
         shared.subscribers.append(self._publish)
 
     def expect(self, names: Collection[str], engine: str) -> None:
-        """Add the names of ``--expected-models``."""
+        """Add the names of ``--expected-models`` and ``--scale-to-zero``."""
         self._expected = {name: KnownModel(engine, name) for name in names}
         self._has_inherited |= bool(names)
         self._is_outdated = True
@@ -121,11 +121,12 @@ class Catalog:
             hint = "Unload an adapter instead. For a base model, stop them and remove them from any --prefill and --decode."
             raise InvalidRequestError(f"model {name!r} still has instances", hint=hint, field="model")
         if name in self._expected:
-            raise InvalidRequestError(f"model {name!r} is in --expected-models", hint="Remove it there first.", field="model")
+            what = f"model {name!r} is in --expected-models or --scale-to-zero"
+            raise InvalidRequestError(what, hint="Remove it there first.", field="model")
         if num_claims:
             raise InvalidRequestError(
                 f"model {name!r} is still configured on {format_count(num_claims, 'other router')}",
-                hint="Restart every router without it in --prefill, --decode and --expected-models, and repeat the call.",
+                hint="Restart every router without it in --prefill, --decode, --expected-models and --scale-to-zero.",
                 field="model",
             )
         for each, known in self._topic.read().items():

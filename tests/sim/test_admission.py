@@ -112,7 +112,7 @@ def test_max_queue_lets_requests_wait_for_a_slot(run):
         results = flood(world, 7, max_tokens=40)
         await asyncio.sleep(5)
         assert sum(engine.running for engine in world.engines.values()) == 2
-        assert read_gauge(world, "pool_pressure", role="decode") == 3
+        assert read_gauge(world, "pool_pressure", role="decode") == 1
         assert read_gauge(world, "pool_pressure", role="prefill") == 0
         assert [bool(each.error) for each in await results] == [False] * 6 + [True]
 
@@ -170,11 +170,11 @@ def test_a_timeout_in_the_queue_is_reported_as_overload(run):
     run(scenario)
 
 
-def test_prefill_pool_pressure_metric_is_proportional_to_the_outstanding_requests(run):
+def test_prefill_pool_pressure_metric_shows_a_burst_without_growing_with_its_queue(run):
     async def scenario(world):
         results = flood(world, 40)
         await asyncio.sleep(0.1)
-        assert read_gauge(world, "pool_pressure", role="prefill") == pytest.approx(40 / (2 * 2), rel=0.2)
+        assert 1 <= read_gauge(world, "pool_pressure", role="prefill") < 3  # The queue is ten times the limit.
         assert read_gauge(world, "pool_pressure", role="decode") < 0.1
         assert 32 <= read_gauge(world, "queued_requests") <= 36
         await results

@@ -20,6 +20,11 @@
         - --api-keys-file=/run/secrets/auth/api-keys.toml
         - --engine-api-key-file=/run/secrets/auth/engine-api-key
         {{- end }}
+        {{- if include "kvferry.scalesToZero" .Values }}
+        {{- $role := include "kvferry.roles" .Values | fromJsonArray | last }}
+        - {{ printf "--scale-to-zero=%s" (.Values.model.servedName | default .Values.model.name) | quote }}
+        - --engine={{ ((index .Values $role).engine).kind | default .Values.engine.kind }}
+        {{- end }}
         {{- include "kvferry.args" (concat $memory.args ($router.args | default list)) | indent 8 }}
       env:
         {{- include "kvferry.memberEnv" . | nindent 8 }}

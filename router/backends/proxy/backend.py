@@ -78,6 +78,7 @@ class ProxyBackend(ABC, Generic[M]):
         self._count_handoff = cluster.count_handoff
         self._evidence = cluster.evidence
         self._is_own_fault = cluster.is_own_fault
+        self._on_demand = cluster.on_demand
         self._rank_history = cluster.rank_history
         self._require_listing = cluster.require_listing
         self._shared = cluster.shared
@@ -268,7 +269,7 @@ class ProxyBackend(ABC, Generic[M]):
             await asyncio.shield(self._refresh)
         if model and not registry.serves(model, self.engine):
             is_expected = registry.is_away(model) or registry.is_changing(model, self.engine, now)
-            if not (is_expected or self._may_serve_unlisted(model)):
+            if not (is_expected or self._on_demand.is_at_zero(model) or self._may_serve_unlisted(model)):
                 self._require_listing(model)
 
     def _may_serve_unlisted(self, model: str) -> bool:

@@ -17,11 +17,15 @@ from kvferry.router.scheduling.occupancy import measure_occupancy
 DEFAULT_SLOTS = 256
 """The lowest batch size that vLLM chooses by default, for instances that announce none."""
 
+RECENT_SECONDS = 30.0
+"""The time constant of ``Needs.recent``. It is about a scrape interval, so that a scrape neither misses nor inflates a burst."""
+
 # The part of each limit that decoding may plan to use. The rest absorbs differences between instances, and bursts.
 _MAX_FILL = 0.85
 # Short responses end first, so decode seems to need too little until this many have ended.
 _MIN_RESPONSES = 32
 _LOAD_SECONDS = 8.0
+_TYPICAL_SECONDS = 300.0
 _LASTING_SECONDS = 900.0
 # A response should have the slack for this many prefills in a row.
 _NUM_TOLERATED_STALLS = 3
@@ -36,12 +40,14 @@ class Split:
         nics: For receiving KV.
         prefill: For prefills, on instances that are never idle.
         seconds: The time of the samples, which fades too.
+        requests: The requests per second that its model's instances have received.
     """
 
     streams: float = 0.0
     nics: float = 0.0
     prefill: float = 0.0
     seconds: float = 0.0
+    requests: float = 0.0
 
     @property
     def decode(self) -> float:
@@ -54,6 +60,7 @@ class Split:
         self.streams = max(0.0, self.streams + gain * (sample.streams - self.streams))
         self.nics = max(0.0, self.nics + gain * (sample.nics - self.nics))
         self.prefill = max(0.0, self.prefill + gain * (sample.prefill - self.prefill))
+        self.requests += gain * (sample.requests - self.requests)
 
 
 @dataclass(slots=True)
@@ -65,17 +72,27 @@ class Needs:
         load: Over the last few seconds, including idle time.
         is_known: Enough responses have ended for ``lasting`` to be meaningful.
         stall_tolerance: The part of a decoding instance's spare time that prefills can use within the TPOT objective.
+        recent: Over the last half minute, including idle time.
+        typical: Over the last minutes, which span many responses and so show what a request costs.
+        idle_seconds: For how long the pool has had no request.
     """
 
     lasting: Split = field(default_factory=Split)
     load: Split = field(default_factory=Split)
     is_known: bool = False
     stall_tolerance: float = 0.0
+    recent: Split = field(default_factory=Split)
+    typical: Split = field(default_factory=Split)
+    idle_seconds: float = math.inf
+    _num_requests: int | None = None
     _totals: dict[Record, tuple[float, float]] = field(default_factory=dict)  # The seconds of prefill and of receiving.
 
     def update(self, records: Sequence[Record], profile: Profile, tpot_objective: float, seconds: float, now: float) -> None:
         """Take a sample, ``seconds`` after the previous one. ``tpot_objective`` is the operator's, or 0."""
         sample = Split(seconds=seconds)
+        if self._num_requests is not None:
+            sample.requests = max(0, profile.num_requests - self._num_requests) / seconds
+        self._num_requests = profile.num_requests
         earlier = self._totals
         self._totals = {each: (each.backlog.total_prefill_seconds, each.backlog.total_received_seconds) for each in records}
         for record, totals in self._totals.items():
@@ -85,6 +102,10 @@ class Needs:
             if record.instance.role.decodes and (record.backlog.num_decodes or record.backlog.num_foreign):
                 sample.streams += _measure_streams(record, profile, tpot_objective, now)
         self.load.add(sample, _LOAD_SECONDS)
+        self.recent.add(sample, RECENT_SECONDS)
+        self.typical.add(sample, _TYPICAL_SECONDS)
+        is_used = sample.requests or sample.streams or any(each.load for each in records)
+        self.idle_seconds = 0.0 if is_used else self.idle_seconds + seconds
         self.is_known = len(profile.output_steps) >= _MIN_RESPONSES
         if self.is_known and (sample.streams or sample.prefill):
             self.lasting.add(sample, _LASTING_SECONDS)

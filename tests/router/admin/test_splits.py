@@ -84,7 +84,7 @@ async def test_advice_needs_attention_only_for_a_large_gain_under_pressure():
         assert read(metrics, 'kvferry_advised_instances{model="m",role="prefill"}') == 3
         assert read(metrics, 'kvferry_advised_gain{model="m"}') == pytest.approx(1.5)
         assert read(metrics, 'kvferry_tpot_objective_seconds{model="m",source="given"}') == 0.05
-        assert 'role="both"}' not in metrics
+        assert 'kvferry_pool_pressure{model="m",role="both"}' not in metrics
 
         for needs, gain in (({"decode": 0.3, "load": 0.2}, 1.5), ({"decode": 0.75}, 1.2), ({"decode": 0.88}, 1)):
             set_needs(router, "m", prefill=1.8, **needs)

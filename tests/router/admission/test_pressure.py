@@ -2,8 +2,10 @@
 
 import pytest
 
-from kvferry.router.admission.pressure import Load, Pressure, Work, measure_pressure, measure_work
+from kvferry.router.admission.pressure import Load, Pressure, Work, measure_needed_instances, measure_pressure, measure_work
 from kvferry.router.fleet.registry import Registry
+from kvferry.router.scheduling.duties.needs import Split
+from kvferry.types import Role
 from tests.router.admission.pools import NOW, Pools
 
 
@@ -41,16 +43,58 @@ def test_decode_pressure_is_the_used_share_of_the_scarcest_resource(size, limits
     assert measure(pools).decode == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(2, (1.75, 1.5)), (1, (0.5, 2.25))], ids=["prefill", "decode"])
+@pytest.mark.parametrize(("seconds", "expected"), [(1, (0.875, 0.5)), (0.5, (0.25, 0.75))], ids=["prefill", "decode"])
 def test_queued_requests_of_all_routers_raise_the_pressure_of_the_pool_that_they_wait_for(seconds, expected):
     pools = Pools()
     pools.occupy_prefills(5)
     pools.submit(1000)
     pools.occupy_prefills(seconds)
-    occupy_decodes(pools, 3, 15_000)
-    others = Work(queued={"m": Load(2, 2.0)})
+    occupy_decodes(pools, 3, 5000)
+    others = Work(queued={"m": Load(2, 0.5)})
     assert measure(pools, others) == Pressure(*expected, num_queued=1, queued_tokens=1000)
     assert measure(pools, others, "other") == Pressure(0, 0, 0, 0)
+
+
+def overload(role):
+    """Return pools in which two requests per second keep both instances of ``role`` busy."""
+    pools = Pools()
+    pools.pools.update(NOW)
+    needs = pools.pools.find(pools.decodes[0]).needs
+    busy = {"prefill" if role is Role.PREFILL else "streams": 2}
+    needs.recent = needs.typical = Split(requests=2, **busy)
+    if role is Role.PREFILL:
+        pools.occupy_prefills(2)
+    else:
+        occupy_decodes(pools, 3, 10_000)
+    return pools
+
+
+@pytest.mark.parametrize("role", [Role.PREFILL, Role.DECODE])
+@pytest.mark.parametrize(
+    ("num_queued", "growth", "expected"),
+    [(60, 1, 1.6), (100_000, 1, 1.75), (60, -1, 0.6), (100_000, -2, 1)],
+    ids=["overload", "lasting overload", "worked off", "long queue without arrivals"],
+)
+def test_overload_counts_the_arrivals_at_all_routers_and_a_bounded_share_of_their_queues(role, num_queued, growth, expected):
+    pools = overload(role)
+    others = Work()
+    for _ in range(2):
+        others.add(Work(queued={"m": Load(num_queued // 2, num_queued / 2, growth=growth / 2)}))
+    assert getattr(measure(pools, others), role.value) == max(1, expected)
+    assert measure_needed_instances(pools, pools.controller, NOW, others)["m"][role] == 2 * expected
+
+
+def test_one_short_request_keeps_a_model_in_use_for_a_minute():
+    pools = Pools()
+
+    def measure_needed(now):
+        pools.pools.update(now)
+        return set(measure_needed_instances(pools, pools.controller, now)["m"].values())
+
+    assert measure_needed(NOW) == {0}
+    pools.profile.num_requests += 1
+    assert measure_needed(NOW + 1) == measure_needed(NOW + 60) == {0.01}
+    assert measure_needed(NOW + 62) == {0}
 
 
 def test_autoscaling_metric_reports_full_load_when_no_instance_is_ready():
@@ -94,12 +138,12 @@ def test_peer_router_requests_count_once_in_decode_pressure_and_not_against_the_
 
 
 def test_prefill_load_uses_the_prefill_times_reported_by_other_routers_instead_of_estimates():
-    pools = Pools(1, max_backlog=1)
+    pools = Pools(1, max_backlog=10)
     [record] = pools.prefills
     record.backlog.num_foreign = 4
     record.backlog.set_foreign_prefills(8, NOW)
-    assert measure(pools).prefill == 8
-    assert measure(pools, Work({record.instance.name: Load(1, 0.5)})).prefill == 6.5
+    assert measure(pools).prefill == 0.8
+    assert measure(pools, Work({record.instance.name: Load(1, 0.5)})).prefill == 0.65
 
 
 def test_load_report_of_a_router_excludes_the_requests_of_peer_routers():
@@ -114,7 +158,7 @@ def test_load_report_of_a_router_excludes_the_requests_of_peer_routers():
     shared.backlog.mirrored_tokens = 500
     shared.backlog.set_foreign_prefills(2, NOW)
     work = measure_work(pools.decodes, pools.controller, NOW)
-    assert work == Work({shared.instance.name: Load(3, 1.5, 3, 3500)}, {"m": Load(1, 3.0)})
+    assert work == Work({shared.instance.name: Load(3, 1.5, 3, 3500)}, {"m": Load(1, 3.0, growth=0.0333)})
 
 
 def test_load_reports_of_several_routers_are_summed_per_instance_and_per_model():
@@ -125,14 +169,14 @@ def test_load_reports_of_several_routers_are_summed_per_instance_and_per_model()
 
 
 def test_prefill_of_a_peer_router_is_not_counted_twice_in_prefill_pressure():
-    pools = Pools(1, max_backlog=1)
+    pools = Pools(1, max_backlog=10)
     [record] = pools.prefills
     record.backlog.add_prefill(3, 1, NOW)
     record.backlog.mirrored_prefill_seconds = 3
-    assert measure(pools, Work({record.instance.name: Load(1, 3)})).prefill == 3
+    assert measure(pools, Work({record.instance.name: Load(1, 3)})).prefill == 0.3
 
 
 def test_prefills_running_on_a_decode_instance_count_toward_the_prefill_load():
-    pools = Pools(1, max_backlog=1)
+    pools = Pools(1, max_backlog=10)
     pools.decodes[0].backlog.set_foreign_prefills(3, NOW)
-    assert measure(pools).prefill == 3
+    assert measure(pools).prefill == 0.3

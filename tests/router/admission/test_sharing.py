@@ -140,8 +140,10 @@ def test_priority_gives_a_tenant_no_more_than_its_share():
 def test_decode_pressure_counts_the_scarcest_slots_and_no_other_models_instances(size, limits):
     fleet = Fleet(size, **limits)
     fleet.controller.num_decode_instances = 2
-    fleet.send(count=8)
-    assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 4
+    fleet.send(count=1)
+    assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 0.5
+    fleet.send(count=7)
+    assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 1
 
 
 def test_running_requests_count_when_a_full_queue_chooses_whom_to_reject():

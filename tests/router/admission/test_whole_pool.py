@@ -9,27 +9,12 @@ import pytest
 from kvferry.router.admission.controller import Controller, Limits
 from kvferry.router.admission.pressure import Load, Pressure, Work, measure_pressure
 from kvferry.sim.config import Admission
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives
 from kvferry.sim.router import Routing, Simulation
 from kvferry.types import Role
+from tests.router.admission.large_model import MODEL, SPEC
 
-MODEL = "simulated"
-# A large model with a small batch, so that few requests saturate it.
-ENGINE = EngineSpec(
-    step_seconds=0.015,
-    token_seconds=7e-5,
-    attention_seconds=1.3e-9,
-    context_seconds=3e-8,
-    request_seconds=0.003,
-    kv_bytes_per_token=327_680,
-    kv_tokens=400_000,
-    block_tokens=512,
-    max_batched_tokens=8192,
-    max_sequences=16,
-    host_bandwidth=5e10,
-)
-SPEC = ClusterSpec(engine=ENGINE, num_prefills=0, num_decodes=0, num_pooled=4, nic_bandwidth=5e10)
 SECONDS = 60
 
 
@@ -76,7 +61,7 @@ def test_pressure_is_proportional_to_the_load_and_above_one_where_requests_wait(
     high, high_ttft, _ = simulate(*mix, overload * full_rate)
     assert (low, target) == pytest.approx((0.35, 0.7), rel=0.15)
     assert target_ttft < 1.5 * low_ttft
-    assert 1 < high < 5
+    assert 1 < high < 1.5
     assert high_ttft > 3 * low_ttft
     assert idle == Pressure(0, 0, 0, 0, both=0)
 

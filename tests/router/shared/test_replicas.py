@@ -154,7 +154,7 @@ async def test_all_routers_show_the_history_of_duties_that_the_oldest_records(re
 async def test_requests_on_one_router_raise_the_pool_pressure_metric_on_all_routers(replicas):
     async def read(router):
         pressure = re.search(r'pool_pressure{model="m",role="prefill"} (\S+)', await router.metrics())
-        return float(pressure[1]) > 2, (await call(router, "GetCluster"))["numRequestsRunning"]
+        return float(pressure[1]) >= 1, (await call(router, "GetCluster"))["numRequestsRunning"]
 
     hold = asyncio.Event()
     replicas.fleet.servers["p"].hold = hold

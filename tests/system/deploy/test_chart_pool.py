@@ -40,7 +40,35 @@ def test_one_pool_replaces_the_fixed_roles_and_has_all_their_parts():
     scaler = objects["ScaledObject", "kvferry-both"]["spec"]
     [trigger] = scaler["triggers"]
     assert (scaler["scaleTargetRef"]["name"], trigger["metadata"]["threshold"]) == ("kvferry-both", "0.7")
-    assert 'kvferry_pool_pressure{namespace="default",service="kvferry-router",role="both"}' in trigger["metadata"]["query"]
+    series = 'kvferry_pool_needed_instances{namespace="default",service="kvferry-router",role="both"}'
+    assert trigger["metadata"]["query"] == f"avg_over_time(sum(avg by (model) ({series}))[2m:10s])"
+    assert trigger["metricType"] == "AverageValue"
+    assert not any("--scale-to-zero" in word for word in get_container(objects, "router", "router")["args"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, ("kvferry_pool_needed_instances", "AverageValue", "0.7")),
+        ({"target": 0.4}, ("kvferry_pool_pressure", "Value", "0.4")),
+        ({"query": "mine"}, ("mine", "Value", "0.3")),
+        ({"target": 0.4, "minReplicas": 0}, ("kvferry_pool_needed_instances", "AverageValue", "0.4")),
+    ],
+)
+def test_target_or_query_of_a_prefill_pool_still_refers_to_its_pressure(settings, expected):
+    objects = render(MONITORING | {"prefill": {"autoscaling": {"enabled": True} | settings}})
+    [trigger] = objects["ScaledObject", "kvferry-prefill"]["spec"]["triggers"]
+    assert expected[0] in trigger["metadata"]["query"]
+    assert (trigger["metricType"], trigger["metadata"]["threshold"]) == expected[1:]
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+def test_routers_are_told_which_model_may_scale_to_zero(kind):
+    scaled = {"autoscaling": {"enabled": True, "minReplicas": 0}}
+    values = {"model": {"name": "org/m", "servedName": "m"}, "engine": {"kind": kind}, "prefill": scaled, "decode": scaled}
+    objects = render(MONITORING | values)
+    assert objects["ScaledObject", "kvferry-decode"]["spec"]["minReplicaCount"] == 0
+    assert {"--scale-to-zero=m", f"--engine={kind}"} < set(get_container(objects, "router", "router")["args"])
 
 
 def test_moving_to_one_pool_restarts_no_pod_and_cuts_off_none_that_drains():

@@ -14,6 +14,7 @@ import pytest
 from tests.support import released
 from tests.system.deploy.cluster import mock_vllm
 from tests.system.deploy.cluster.control import Cluster
+from tests.system.deploy.cluster.keda import Keda
 from tests.system.deploy.cluster.traffic import PROMPTS, Traffic
 from tests.system.deploy.enter import CAPABILITIES
 from tests.system.deploy.helm import decode
@@ -28,10 +29,10 @@ VALUES = {"model": {"name": "tiny"}, "sidecar": {"args": ["--pool-bytes=32MiB"]}
 RELEASED_IMAGE = {"image": {"registry": "registry.example.com", "tag": RELEASE}}
 
 
-def start_with_mocks(runtime, num_nodes):
+def start_with_mocks(runtime, num_nodes, **options):
     runtime.pythons.clear()
     runtime.vllm_script = mock_vllm.__file__
-    return Cluster(runtime, num_nodes)
+    return Cluster(runtime, num_nodes, **options)
 
 
 @pytest.fixture
@@ -160,6 +161,24 @@ def test_terminating_pods_do_not_wait_for_a_replacement_after_scale_to_zero_or_u
     cluster.run_helm("uninstall")
     assert all("because no replacement is starting" in read_log(pod) for pod in prefills)
     assert re.search("because the pool( was deleted|'s Service cannot be resolved)", read_log(decoder))
+    assert not cluster.kubelet.incidents
+
+
+@pytest.mark.extended
+def test_following_the_needed_instances_to_zero_and_back_loses_no_request(runtime):
+    cluster = start_with_mocks(runtime, num_nodes=2, has_custom_kinds=True)
+    scaled = {"autoscaling": {"enabled": True, "minReplicas": 0, "maxReplicas": 1}}
+    monitoring = {"serviceMonitor": True, "prometheusUrl": "http://prometheus:9090"}
+    cluster.install(VALUES | scale(router=1) | {"roles": ["both"], "both": scaled, "monitoring": monitoring})
+    with Keda(cluster, "both").running():
+        with send_traffic(cluster, [5]) as traffic:
+            traffic.expects_handoffs = False
+        cluster.wait_for(lambda: not cluster.list_pods("both"), "the idle model has no pod")
+        cluster.delete(*cluster.list_pods("router"))  # Its successor has never seen an instance.
+        assert not cluster.list_pods("both")
+        with send_traffic(cluster, [5]) as traffic:
+            traffic.expects_handoffs = False
+            assert cluster.list_pods("both")
     assert not cluster.kubelet.incidents
 
 

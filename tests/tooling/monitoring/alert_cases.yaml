@@ -22,6 +22,8 @@ tests:
       - {series: 'kvferry_requests_running{job="good"}', values: "0x40"}
       - {series: 'kvferry_nodes{job="good", role="prefill", state="ready"}', values: "1x40"}
       - {series: 'kvferry_nodes{job="good", role="decode", state="ready"}', values: "1x40"}
+      - {series: 'kvferry_requests_running{job="idle"}', values: "0x40"}
+      - {series: 'kvferry_model_scaled_to_zero{job="idle", model="small"}', values: "1x40"}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 35m
@@ -73,6 +75,8 @@ tests:
       - {series: 'kvferry_model_instances{job="bad", model="small", role="prefill"}', values: "1 0x40"}
       - {series: 'kvferry_model_instances{job="good", model="small", role="decode", instance="a"}', values: "0x40"}
       - {series: 'kvferry_model_instances{job="good", model="small", role="decode", instance="b"}', values: "1x40"}
+      - {series: 'kvferry_model_instances{job="idle", model="small", role="decode"}', values: "1 0x40"}
+      - {series: 'kvferry_model_scaled_to_zero{job="idle", model="small"}', values: "_ 1x40"}
     promql_expr_test:
       - expr: count by (alertname, job, model) (ALERTS{alertstate="firing"})
         eval_time: 35m

@@ -24,7 +24,7 @@ class _ClosedError(Exception):
 class Cluster:
     """Runs the pods of one namespace until ``runtime`` closes. Its folder has each container's log, and ``events.log``."""
 
-    def __init__(self, runtime, num_nodes=2):
+    def __init__(self, runtime, num_nodes=2, *, has_custom_kinds=False):
         self.runtime = runtime
         self.closed = threading.Event()
         self._objects = {kind: {} for kind in _WATCHED_KINDS}
@@ -33,7 +33,8 @@ class Cluster:
         self._events = runtime.folder / "events.log"
         self._control_plane = contextlib.ExitStack()
         runtime.on_close.callback(self._close)
-        self.api = self._control_plane.enter_context(run_apiserver(runtime.create_directory(), has_custom_kinds=False))
+        apiserver = run_apiserver(runtime.create_directory(), has_custom_kinds=has_custom_kinds)
+        self.api = self._control_plane.enter_context(apiserver)
         self.namespace = self.api.create_namespace("privileged")
         for command in _COMMANDS:
             self._start_component(command)
