@@ -20,6 +20,7 @@ from kvferry.workers.features.feature_set import check_core
 from kvferry.workers.features.journal import open_journal
 from kvferry.workers.features.loops import report_failing_loops
 from kvferry.workers.session.sidecar_options import read_sidecar_variable
+from kvferry.workers.sglang import pooling
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
 from kvferry.workers.sglang.features.places import BackendHooks, Place
@@ -71,14 +72,12 @@ def _unset_foreign_variables() -> None:
 
 def _configure(server_args: Any) -> None:
     """Install what SGLang's ``server_args`` ask for. Each process calls this several times, and before it starts others."""
-    from kvferry.workers.sglang.compat import hooks
-
     is_backend = server_args.disaggregation_transfer_backend == BACKEND
     is_plain = server_args.disaggregation_mode == "null"
     is_audited = not is_plain and bool(read_key())
     may_use_store = _may_use_store(server_args)
     is_pooled = is_plain and (is_backend or may_use_store or _has_sidecar())
-    hooks.set_pooled(is_pooled=is_pooled)
+    pooling.set_pooled(is_pooled=is_pooled)
     if not (is_backend or is_audited or is_pooled or may_use_store):
         return
     open_journal()
@@ -87,7 +86,7 @@ def _configure(server_args: Any) -> None:
     if getattr(server_args, "use_ray", False):
         _prepare_ray_actors(server_args)
     if is_backend:
-        _add_backend()
+        _start_backend()
     if is_pooled:
         _start_pooled()
     elif is_backend:
@@ -140,7 +139,7 @@ def _start_features() -> None:
 
 
 @cache
-def _add_backend() -> None:
+def _start_backend() -> None:
     from kvferry.workers.sglang.compat import hooks
 
     _start_features()
@@ -157,9 +156,7 @@ def _start_pooled() -> None:
 
 
 def _start_plain_scheduler(scheduler: Any) -> None:
-    from kvferry.workers.sglang.compat import hooks
-
-    if hooks.is_pooled():
+    if pooling.is_pooled():
         require_supported_sglang()
         from kvferry.workers.sglang.startup.scheduler import join_pool
 

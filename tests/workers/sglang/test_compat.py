@@ -19,8 +19,8 @@ FOREIGN = {
     "starlette": "body headers scope openai_serving_responses",
     "zmq": "sockets",
     "kvferry": "_client abandon abort block_tokens blocks close digest done finish first_head future id is_arrival is_done "
-    "interrupt is_draft is_replicated job layer load_events metadata needs_recompute note_report num_tokens obstacle "
-    "open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait",
+    "interrupt is_draft is_replicated job layer load_events metadata needs_recompute note_kv note_report num_tokens "
+    "obstacle open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait",
 }
 # The features whose names the files with each prefix may use. The other files belong to the core.
 OWNERS = {
@@ -30,7 +30,7 @@ OWNERS = {
     ("compat/chat_streams",): ["text_failover"],
     ("compat/early_sends",): ["early_sends"],
     ("compat/moves", "handoff/moves", "resume/offers"): ["failover", "moves_with_kv"],
-    ("compat/nans",): ["nan_recovery"],
+    ("compat/nans", "compat/plain_buffers"): ["nan_recovery"],
     ("compat/pause",): ["pauses"],
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],

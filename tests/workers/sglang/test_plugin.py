@@ -3,7 +3,7 @@ from unittest import mock
 
 import pytest
 
-from kvferry.workers.sglang import plugin
+from kvferry.workers.sglang import plugin, pooling
 
 STORE = '{"class_name": "KvferryStorage"}'
 
@@ -15,9 +15,13 @@ STORE = '{"class_name": "KvferryStorage"}'
         ("decode", "nixl", None, "KVFERRY_FEATURES", []),
         ("null", "mooncake", '{"class_name": "Other"}', None, []),
         ("null", "mooncake", "@missing.json", None, []),
-        ("null", "mooncake", STORE, None, ["reports"]),
-        ("null", "mooncake", "@store.json", None, ["reports"]),
-        ("null", "mooncake", "", "KVFERRY_SOCKET_DIR", ["reports"]),
+        ("null", "mooncake", STORE, None, ["reports", "pooled"]),
+        ("null", "mooncake", "@store.json", None, ["reports", "pooled"]),
+        ("null", "mooncake", "", "KVFERRY_SOCKET_DIR", ["reports", "pooled"]),
+        ("null", "mooncake", None, "KVFERRY_SIDECAR", ["reports", "pooled"]),
+        ("null", "kvferry", None, None, ["reports", "backend", "pooled"]),
+        ("decode", "nixl", None, "KVFERRY_SIDECAR", []),
+        ("prefill", "nixl", STORE, None, ["reports"]),
         ("decode", "nixl", None, "KVFERRY_ADMIN_KEY", ["reports", "beside_other_backend"]),
         ("decode", "kvferry", None, "KVFERRY_ADMIN_KEY", ["reports", "backend"]),
     ],
@@ -26,8 +30,9 @@ def test_only_a_configured_server_is_patched(monkeypatch, tmp_path, mode, backen
     monkeypatch.chdir(tmp_path)
     (tmp_path / "store.json").write_text(STORE)
     started = mock.Mock()
-    for name in ("reports", "backend", "beside_other_backend"):
+    for name in ("reports", "backend", "pooled", "beside_other_backend"):
         monkeypatch.setattr(plugin, f"_start_{name}", getattr(started, name))
+    monkeypatch.setattr(pooling, "_is_pooled", False)
     monkeypatch.setattr(plugin, "open_journal", mock.Mock())
     args = SimpleNamespace(
         disaggregation_mode=mode,
@@ -36,6 +41,7 @@ def test_only_a_configured_server_is_patched(monkeypatch, tmp_path, mode, backen
         hicache_storage_backend="dynamic" if storage else None,
         hicache_storage_backend_extra_config=storage or None,
     )
-    with mock.patch.dict("os.environ", {variable: "a-value"} if variable else {}, clear=True):
+    with mock.patch.dict("os.environ", {variable: "true"} if variable else {}, clear=True):
         plugin._configure(args)
     assert [name for name, *_ in started.mock_calls] == expected
+    assert pooling.is_pooled() == ("pooled" in expected)

@@ -139,7 +139,7 @@ class _Audits:
         audit.observe_prompts(scheduler, self._role, self._add_request, self._serve_complete, self._note_computed)
         if self._role is Role.BOTH:
             self._holds = audit_holds.Holds(scheduler, before_release=self._read_if_complete)
-            plain.avoid_overlap(scheduler, _awaits_reading)
+            audit.avoid_overlap(scheduler, _awaits_reading)
         else:
             self._holds = audit_holds.Holds(scheduler)
             audit_copies.observe_metadata(queue, self._role, self._note_metadata)

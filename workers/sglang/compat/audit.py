@@ -7,6 +7,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from sglang.srt.managers.scheduler import Scheduler
@@ -85,6 +86,17 @@ def observe_prompts(
     else:
         intercept(scheduler, "_get_new_prebuilt_batch", admit)
     intercept(utils, "storage_namespace_seed", seed)
+
+
+def avoid_overlap(scheduler: Any, is_wanted: Callable[[Any], bool]) -> None:
+    """Process the prefill of a request that ``is_wanted`` before the next step starts, which would advance its states."""
+    intercept(scheduler, "should_process_last_batch_early", partial(_is_due_early, is_wanted))
+
+
+def _is_due_early(is_wanted: Callable[[Any], bool], original: Callable[[Any], bool], /, last_batch: Any) -> bool:
+    if original(last_batch):
+        return True
+    return last_batch is not None and any(map(is_wanted, list_completed_prompts(last_batch)))
 
 
 def hide_from_radix_cache(request: Any, name: str) -> None:

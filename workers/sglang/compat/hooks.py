@@ -22,6 +22,7 @@ from sglang.srt.server_args import add_disagg_transfer_backend_choices
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.pooling import is_pooled
 
 __all__ = [
     "add_model_info",
@@ -36,17 +37,6 @@ __all__ = [
 ]
 
 _creating_queue: ContextVar[Any] = ContextVar("creating_queue")
-_is_pooled = False
-
-
-def set_pooled(*, is_pooled: bool) -> None:
-    """Note whether the current engine is a plain server that uses kvferry. It gets the patches of kvferry's transfer backend."""
-    global _is_pooled  # noqa: PLW0603 - Like SGLang's own settings, this belongs to the process.
-    _is_pooled = is_pooled
-
-
-def is_pooled() -> bool:
-    return _is_pooled
 
 
 def observe_configuration(before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
@@ -304,7 +294,7 @@ def _intercept_function(module: ModuleType, name: str, handler: Callable[..., An
 def _get_backend() -> str:
     from sglang.srt.runtime_context import get_disagg
 
-    return BACKEND if _is_pooled else str(get_disagg().disaggregation_transfer_backend)
+    return BACKEND if is_pooled() else str(get_disagg().disaggregation_transfer_backend)
 
 
 def _uses(backend: str) -> bool:

@@ -57,7 +57,8 @@ def _finish_if_complete(scheduler: Any, req: Any, weights: str) -> bool:
     req.update_finish_state()
     if not req.finished():
         return False
-    req.kvferry_tracker.note_kv(weights, is_moved=False)
+    tracker: ComputationTracker = req.kvferry_tracker
+    tracker.note_kv(weights, is_moved=False)
     scheduler.request_retirer.release(req, checkpoint=False)
     scheduler.output_streamer.stream_output([req], req.return_logprob)
     return True

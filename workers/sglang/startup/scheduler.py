@@ -45,8 +45,10 @@ class Rank:
         if self.manager:
             return self.manager.kv_args
         get_features().require(feature, Place.PLAIN)
+        from kvferry.workers.sglang.compat.plain_buffers import list_buffers
+
         try:
-            return plain.list_buffers(self.queue)
+            return list_buffers(self.queue)
         except Exception as error:  # noqa: BLE001 - A plain server can have pools that SGLang cannot list for a transfer.
             raise FeatureUnavailableError(f"the KV pool cannot be read: {error!r}") from None
 

@@ -18,6 +18,7 @@ from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
+from kvferry.workers.sglang.pooling import is_pooled
 from kvferry.workers.sglang.request.token_ids import check_token_ids
 
 
@@ -28,7 +29,7 @@ def start_failover(server: ApiServer) -> None:
 
 
 def start_moves(server: ApiServer) -> None:
-    if hooks.is_pooled():
+    if is_pooled():
         raise FeatureUnavailableError("SGLang hands off only with --disaggregation-mode", is_expected=True)
     from kvferry.workers.sglang.resume.offers import Offers
     from kvferry.workers.sglang.resume.server import ServerAdapter
