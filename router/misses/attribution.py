@@ -26,6 +26,8 @@ _OPENING_TOKENS = 16
 # also plausible for a prefix that is no longer recent.
 _PRESSURE = 0.25
 _RECENT_SECONDS = 60.0
+# By default, SGLang loads nothing shorter from a store.
+_MIN_PREFETCH_TOKENS = 256
 _STORE_CAUSES = {
     **dict.fromkeys((MissReason.EVICTED, MissReason.EXPIRED, MissReason.STALE_INDEX), Cause.EVICTED),
     **dict.fromkeys((MissReason.LEASE_LOST, MissReason.PEER_UNREACHABLE), Cause.FETCH_FAILED),
@@ -49,6 +51,8 @@ class Circumstances(msgspec.Struct):
         lookup: The result of the lookup in its own store, if the router has asked for that.
         lacks_history: It has continued a stored conversation that the router does not know.
         num_elsewhere: The longer prefix that the prefill instance ``holder`` cached, in tokens.
+        store_tokens: The size of its own store, or 0 if it has none.
+        short_host_pool: The setting that sizes SGLang's host pool, if that could not hold the prompts that were in prefill.
     """
 
     now: float
@@ -66,6 +70,8 @@ class Circumstances(msgspec.Struct):
     lacks_history: bool = False
     num_elsewhere: int = 0
     holder: str = ""
+    store_tokens: float = 0
+    short_host_pool: str = ""
 
 
 def estimate_reusable(match: Match) -> int:
@@ -171,7 +177,7 @@ def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -
     if seen.has_states and not match.extends:
         return Cause.NO_STATE, "the prompt branches off inside an earlier one"
     if may_have_evicted and has_pressure:
-        return _blame_eviction(base, seen)
+        return _blame_eviction(visit, base, seen, reusable)
     if seen.has_states and (reusable - 1) % block < _OPENING_TOKENS < block:
         return Cause.NO_STATE, "the state is among the earlier prompt's last tokens"
     # With speculative decoding, engines also compute the last whole block again.
@@ -181,13 +187,17 @@ def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -
     if seen.num_ranks > 1 and None in (base.rank, visit.rank):
         return Cause.ROUTED_ELSEWHERE, "the engine chose the data-parallel rank"
     if may_have_evicted and (seen.is_shared or seen.now - base.used_at > _RECENT_SECONDS):
-        return _blame_eviction(base, seen)
+        return _blame_eviction(visit, base, seen, reusable)
     if lacks_one_block:
         return Cause.BELOW_BLOCK, ""
     return Cause.NO_STATE if seen.has_states and visit.num_cached else Cause.UNEXPLAINED, ""
 
 
-def _blame_eviction(base: Visit, seen: Circumstances) -> tuple[Cause, str]:
+def _blame_eviction(visit: Visit, base: Visit, seen: Circumstances, reusable: int) -> tuple[Cause, str]:
+    """Explain a prefix that the engine has evicted. If the store had room for it, that was not the cause of the miss."""
+    store_had_room = base.instance == visit.instance and visit.num_computed - base.num_computed < seen.store_tokens
+    if seen.short_host_pool and store_had_room and reusable - visit.num_cached >= _MIN_PREFETCH_TOKENS:
+        return Cause.HOST_POOL, f"raise {seen.short_host_pool}"
     return Cause.EVICTED, f"last used {_format_age(seen, base.used_at)} before"
 
 

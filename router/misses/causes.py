@@ -34,6 +34,7 @@ class Cause(StrEnum):
     NO_STATE = "no_state"
     SLOW_FETCH = "slow_fetch"
     FETCH_FAILED = "fetch_failed"
+    HOST_POOL = "host_pool"
     CACHE_OFF = "cache_off"
     UNEXPLAINED = "unexplained"
 
@@ -65,6 +66,7 @@ _DESCRIPTIONS = {
     Cause.NO_STATE: "The model needs a recurrent state where the shared prefix ends, and none was kept there.",
     Cause.SLOW_FETCH: "A store had the prefix, but fetching it was, or was expected to be, too slow.",
     Cause.FETCH_FAILED: "The peer that had the prefix was unreachable, or dropped it during the read.",
+    Cause.HOST_POOL: "SGLang's host pool had no room to move the prefix to or from the store. Raise --hicache-ratio.",
     Cause.CACHE_OFF: "The instance has no prefix cache, or the request has an option that bypasses it.",
     Cause.UNEXPLAINED: "The same prefix was sent to the same instance, and nothing shows why it missed.",
 }

@@ -86,6 +86,7 @@ def create_monitor(name, block_tokens, num_blocks, **attributes):
     monitor.weights = "v0"
     monitor.reset_at = -math.inf
     monitor.store = monitor.mirror = monitor.reports_hits = None
+    monitor.host_pool = None
     monitor.hit_tokens = 0
     monitor.num_computed = 0
     monitor.has_states = False

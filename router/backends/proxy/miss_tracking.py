@@ -163,6 +163,7 @@ class MissTracker:
     _flight: Flight | None = None
     _dispatched_at = -math.inf
     _counts: usage.Counts | None = None
+    _num_prefills = 1  # The requests in the instance's prefill queue at the dispatch, with this one.
     _hits: HitCount | None = None
     _lookup: asyncio.Future[Sequence[LookupPart]] | None = None
     _is_finished = _is_attributed = _lacks_history = False
@@ -208,6 +209,8 @@ class MissTracker:
         visit = self._match.visit
         self._monitor = monitor
         self._flight = self._run.position.feedback.flight
+        if monitor.host_pool and self._flight:
+            self._num_prefills = max(1, self._flight.prefill.backlog.num_prefills)
         visit.instance = label
         visit.rank = rank
         visit.decode = decode
@@ -352,6 +355,11 @@ class MissTracker:
             bool(flight and flight.prefill.backlog.num_foreign),
         )
         seen.lacks_history = self._lacks_history
+        if host_pool := monitor.host_pool:
+            spare_tokens = host_pool.spare_ratio * cache.num_blocks * cache.block_tokens / num_ranks
+            num_queued = max(1, self._num_prefills / num_ranks) * self._match.visit.num_tokens
+            seen.short_host_pool = host_pool.setting if num_queued > spare_tokens else ""
+            seen.store_tokens = monitor.measure_store()
         if mirror := monitor.mirror:
             seen.reset_at = max(seen.reset_at, *(each.cleared_at for each in mirror.ranks))
             seen.removed_at = max(each.removed_at for each in mirror.ranks) if mirror.is_complete else math.inf

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 from pydantic_core import from_json
 
@@ -53,6 +53,16 @@ def _is_local(engine: str, role: Role) -> bool:
     return engine == SGLANG and role is Role.BOTH
 
 
+class HostPool(NamedTuple):
+    """HiCache's host pool, which ``setting`` sizes.
+
+    ``spare_ratio`` is its room besides the copy of the engine's KV cache, relative to that cache. It is 0 if that is unknown.
+    """
+
+    setting: str
+    spare_ratio: float
+
+
 class ProxyMonitor:
     """One instance. Subclasses add the engine's health check.
 
@@ -60,6 +70,7 @@ class ProxyMonitor:
         adapter_paths: Where it has loaded each of its ``adapters`` from.
         max_adapters: Beyond this number, loading an adapter unloads another.
         store: The KV store of its first rank.
+        host_pool: The memory through which SGLang's KV reaches that store. None for other engines.
         cache: The engine's own KV cache, as far as a subclass fills it in. With several ranks, it is the union of theirs.
         mirror: The subscription that keeps ``cache`` current, if the engine has a feed or publishes KV events.
         refuses_ranks_until: Until then, the router does not choose among its data-parallel ranks.
@@ -100,6 +111,7 @@ class ProxyMonitor:
         self.adapter_paths: dict[str, str] = {}
         self.max_adapters = math.inf
         self.store: NodeInfo | None = None
+        self.host_pool: HostPool | None = None
         self.cache = EngineCache()
         self.mirror: InstanceMirror | None = None
         self.rank_loads = RankLoads()
@@ -325,10 +337,14 @@ class ProxyMonitor:
         """Return the tokens that the instance can cache in memory, or infinity if that is unknown, as with SGLang's HiCache."""
         if self.mirror is None or self.instance.kv_format.engine != VLLM or not capacity_tokens:
             return math.inf
+        return max(capacity_tokens, self.measure_store())
+
+    def measure_store(self) -> float:
+        """Return the tokens that the instance's store holds in memory: 0 without a store, and infinity if that is unknown."""
         if self.store is None or self.store.worker is None:
-            return capacity_tokens
+            return 0
         layout = self.store.worker.layout
-        return max(capacity_tokens, layout.blocks * layout.block_tokens or math.inf)
+        return layout.blocks * layout.block_tokens or math.inf
 
     def _report_batch(self, report: BatchReport) -> None:
         if report.has_worked:

@@ -23,7 +23,7 @@ from kvferry.common.protocol.trails import Feature
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
-from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
+from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, HostPool, ProxyMonitor
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.backends.sglang.step_reports import StepReports, read_max_adapters, read_speed_settings
 from kvferry.router.estimates.batch import BatchReport
@@ -257,6 +257,7 @@ class Monitor(ProxyMonitor):
         self.reports_hits = bool(info.get("enable_cache_report"))
         self.has_states = bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")
+        self.host_pool = _read_host_pool(info)
         self.priority_rule = PriorityRule(
             header="x-override-priority",
             is_low_first=bool(info.get("schedule_low_priority_values_first")),
@@ -361,6 +362,15 @@ class Monitor(ProxyMonitor):
             )
             raise PeerUnavailableError(f"{path} returned HTTP {status}", where=self._where, hint=hint)
         return from_json(raw)
+
+
+def _read_host_pool(info: Mapping[str, Any]) -> HostPool | None:
+    if not info.get("enable_hierarchical_cache"):
+        return None
+    if info.get("hicache_size"):
+        return HostPool("--hicache-size", 0)
+    num_copies = 0 if info.get("hicache_host_memory_mode") == "buffer_only" else 1
+    return HostPool("--hicache-ratio", max(0, float(info.get("hicache_ratio") or 0) - num_copies))
 
 
 def _offset_endpoint(first: str, rank: int) -> str:

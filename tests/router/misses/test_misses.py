@@ -293,6 +293,32 @@ def test_cache_diagnostics_blame_a_changed_request_option_only_on_a_cache_miss(f
 
 
 @pytest.mark.parametrize(
+    ("setting", "store_tokens", "num_cached", "cause"),
+    [
+        ("--hicache-size", 50_000, 0, Cause.HOST_POOL),
+        ("", 50_000, 0, Cause.EVICTED),
+        ("--hicache-size", 10_000, 0, Cause.EVICTED),
+        ("--hicache-size", 0, 0, Cause.EVICTED),
+        ("--hicache-size", 50_000, 800, Cause.EVICTED),
+    ],
+    ids=["short", "large enough", "full store", "no store", "too little to load"],
+)
+def test_host_pool_is_blamed_only_for_what_the_store_could_have_delivered(setting, store_tokens, num_cached, cause):
+    memory = PromptMemory()
+    for num_computed in 0, 20_000:
+        match = memory.add("", split(chat("", write(1000))), BASE)
+        match.visit.instance = "a"
+        match.visit.num_tokens = 1000
+        match.visit.ready_at = 0
+        match.visit.num_computed = num_computed
+    match.visit.num_cached = num_cached
+    seen = attribution.Circumstances(1, 16, free_tokens=2000, store_tokens=store_tokens, short_host_pool=setting)
+    miss = attribution.attribute(match, seen)[0]
+    assert miss.cause is cause
+    assert (miss.detail == "raise --hicache-size") == (cause is Cause.HOST_POOL)
+
+
+@pytest.mark.parametrize(
     ("evidence", "cause", "detail"),
     [
         ({"num_stored": 992, "may_fetch": False}, Cause.SLOW_FETCH, "the placement chose to recompute it"),
