@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, NoReturn
 
 from kvferry.common.protocol.features import OptionalFeature
@@ -21,7 +21,7 @@ from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
-from kvferry.workers.sglang.features import require_core
+from kvferry.workers.sglang.features import get_features, require_core
 from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.identity.weights import describe_draft, get_identity
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
@@ -52,6 +52,7 @@ class KvferryStorage(HiCacheStorage):
         if config.dcp_size > 1:
             raise ConfigError("the kvferry HiCache backend does not support decode context parallelism")
         protect_routed_experts()
+        _start_features()
         self._config = config
         self._identity = get_identity()
         self._num_flushed_updates = self._identity.num_updates
@@ -242,6 +243,11 @@ class KvferryStorage(HiCacheStorage):
 
     def _report(self, problem: str) -> None:
         report_off(OptionalFeature.STORE, f"its last use failed: {problem}")
+
+
+@cache
+def _start_features() -> None:
+    get_features().start(Place.STORE, None)
 
 
 def _may_have_draft_layers(pool: Any) -> bool:

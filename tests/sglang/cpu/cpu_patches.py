@@ -4,8 +4,9 @@ import ctypes
 import multiprocessing
 import os
 import sys
+import time
 import zlib
-from functools import partial, partialmethod
+from functools import partial, partialmethod, wraps
 from importlib import import_module
 from pathlib import Path
 
@@ -24,6 +25,7 @@ def apply():
         multiprocessing.set_start_method = lambda *_, **__: None
     patch_mla()
     shorten_attention()
+    pace_steps()
     patch_windows()
     patch_checksums()
     patch_dp_attention()
@@ -103,6 +105,29 @@ def shorten_attention():
 
     for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
         setattr(TorchNativeAttnBackend, name, partialmethod(attend, getattr(TorchNativeAttnBackend, name)))
+
+
+def pace_steps():
+    """With ``KVFERRY_TEST_PACE="A B"``, a forward pass takes A seconds plus B per token.
+
+    The CPU's own work is part of that time, as it is beside a GPU. So the pace holds on a busy machine.
+    """
+    from sglang.srt.managers.scheduler import Scheduler
+
+    run_batch = Scheduler.run_batch
+
+    @wraps(run_batch)
+    def run_paced(scheduler, batch, *arguments, **options):
+        if not (pace := os.environ.get("KVFERRY_TEST_PACE")):
+            return run_batch(scheduler, batch, *arguments, **options)
+        step_seconds, token_seconds = map(float, pace.split())
+        num_tokens = batch.extend_num_tokens if batch.forward_mode.is_extend() else len(batch.reqs)
+        end = time.monotonic() + step_seconds + token_seconds * num_tokens
+        result = run_batch(scheduler, batch, *arguments, **options)
+        time.sleep(max(0, end - time.monotonic()))
+        return result
+
+    Scheduler.run_batch = run_paced
 
 
 def patch_windows():

@@ -20,7 +20,8 @@ FOREIGN = {
     "zmq": "sockets",
     "kvferry": "_client abandon abort block_tokens blocks close digest done finish first_head future id is_arrival is_done "
     "interrupt is_draft is_replicated job layer load_events metadata needs_recompute note_kv note_report num_tokens "
-    "obstacle open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait",
+    "obstacle open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait "
+    "start_due",
 }
 # The features whose names the files with each prefix may use. The other files belong to the core.
 OWNERS = {
@@ -32,6 +33,7 @@ OWNERS = {
     ("compat/moves", "handoff/moves", "resume/offers"): ["failover", "moves_with_kv"],
     ("compat/nans", "compat/plain_buffers"): ["nan_recovery"],
     ("compat/pause",): ["pauses"],
+    ("compat/prefetch_queue",): ["prefetch_queue"],
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],
     ("request/versions",): ["weight_status"],

@@ -368,6 +368,24 @@ EARLY_SENDS = list_names(
     },
 )
 
+PREFETCH_QUEUE = list_names(
+    "to load prefixes from the store in the order of the queue",
+    {
+        SCHEDULER: "_prefetch_kvcache(req) _process_hicache_events tree_cache enable_hicache_storage enable_priority_preemption "
+        "max_total_num_tokens waiting_queue running_reqs chunked_reqs prefill_launched_reqs disagg_prefill_bootstrap_queue "
+        "disagg_prefill_transfer_queue",
+        REQUEST: "cache_request_handle init_next_round_input(cow_mamba) origin_input_ids output_ids prefix_len",
+        RADIX_CACHE: "cache_controller check_prefetch_progress(request) evict full_evictable_size full_protected_size "
+        "ongoing_backup ongoing_write_through",
+        "disaggregation.prefill:PrefillBootstrapQueue.": "queue room_waiters",
+        "managers.cache_controller:HiCacheController.": "mem_pool_host prefetch_rate_limited",
+        "mem_cache.base_prefix_cache:": "EvictParams.num_tokens",
+        "mem_cache.pool_host.base:": "HostKVCache.logical_size",
+        "runtime_context:": "get_memory get_parallel",
+        "arg_groups.fields.memory:": "Memory.hicache_host_memory_mode",
+    },
+)
+
 STATES = list_names(
     "to hand off state besides K, V and the latent",
     {

@@ -286,6 +286,24 @@ _EARLY_SENDS = Feature(
     ),
 )
 
+_PREFETCH_QUEUE = Feature(
+    OptionalFeature.PREFETCH_QUEUE,
+    without="Requests that wait evict each other's prefixes from HiCache's host pool, and "
+    "[recompute them](../start/sglang-hicache.md#the-host-pool).",
+    parts=(
+        Part(
+            Place.STORE,
+            needs.PREFETCH_QUEUE,
+            declare_patches(
+                "to start a prefetch when the host pool has room for it",
+                {SCHEDULER: "_prefetch_kvcache _process_hicache_events", RADIX_CACHE: "check_prefetch_progress"},
+                replacement="prefetches that wait for room, and keep it until their request is admitted",
+            ),
+            start=process.start_prefetch_queue,
+        ),
+    ),
+)
+
 _IDLE_WAITS = Feature(
     OptionalFeature.IDLE_WAITS,
     without="A scheduler that waits for hand-offs spins, and competes with the threads that move them.",
@@ -511,6 +529,7 @@ FEATURES = (
     _NAN_RECOVERY,
     _FIRST_TOKEN,
     _EARLY_SENDS,
+    _PREFETCH_QUEUE,
     _IDLE_WAITS,
     _TOKEN_CHECK,
     _FAST_DISCONNECTS,

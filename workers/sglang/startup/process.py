@@ -38,6 +38,12 @@ def start_fast_disconnects(_: None) -> None:
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
 
 
+def start_prefetch_queue(_: None) -> None:
+    from kvferry.workers.sglang.compat import prefetch_queue
+
+    prefetch_queue.install()
+
+
 def start_weight_status(_: None) -> None:
     hooks.add_model_info(BACKEND, _describe_weights)
 
