@@ -49,8 +49,8 @@ serviceAccount:
   name: "" # default: the release's name if it is created, and otherwise the namespace's default account
   annotations: {}
 
-# The roles to run. For vLLM, prefer [both]: one pool in which the routers hand off where that pays.
-# It can also run beside the fixed roles.
+# The roles to run. Prefer [both]: one pool of equal instances. It can also run beside the fixed roles.
+# With vLLM, the routers hand off within the pool where that pays. With SGLang, its prefixes travel through sidecar.storeBytes.
 roles: [prefill, decode]
 
 # A role's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.

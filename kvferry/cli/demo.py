@@ -65,7 +65,9 @@ class _Completion:
 def run(config: DemoConfig) -> int:
     """Run the demo. Return 0 if both requests were disaggregated and gave the tokens of a single engine."""
     if config.engine is Engine.SGLANG:
-        raise ConfigError("the demo does not support SGLang", hint="Run `kvferry up --engine sglang`.")
+        raise ConfigError(
+            "the demo does not support SGLang", hint="Run `kvferry up --engine sglang --instances 2 --store-bytes auto`."
+        )
     console = create_console(stderr=config.json)
     vllm = VllmDemo() if config.engine is Engine.VLLM else None
     baseline = "a single vLLM" if vllm else "transformers"

@@ -206,9 +206,14 @@ def _write_sglang_configs(folder: Path, host: str, api_key: str) -> None:
         "hicache-storage-backend": "dynamic",
         "hicache-storage-backend-extra-config": json.dumps(_HICACHE),
     }
-    for mode, settings in (("prefill", shared | store), ("decode", shared)):
+    files = {
+        "sglang.yaml": shared | store,
+        "sglang-prefill.yaml": {"disaggregation-mode": "prefill"} | shared | store,
+        "sglang-decode.yaml": {"disaggregation-mode": "decode"} | shared,
+    }
+    for file_name, settings in files.items():
         lines = [f"{name}: {json.dumps(value)}\n" for name, value in settings.items()]
-        _write_private(folder / f"sglang-{mode}.yaml", "".join([f"disaggregation-mode: {mode}\n", *lines]))
+        _write_private(folder / file_name, "".join(lines))
 
 
 def _write_private(path: Path, text: str, mode: int = 0o600) -> None:

@@ -115,7 +115,7 @@ def _print_banner(console: Console, addresses: Mapping[str, str], commands: Sequ
     lines = [
         *(f"{label:<16} {value}" for label, value in addresses.items()),
         "",
-        "In another terminal, send a request, show the status, and check the hand-offs:",
+        "In another terminal, send a request, show the status, and verify the KV:",
         *commands,
         "",
         "Press Ctrl-C to stop.",

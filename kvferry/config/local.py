@@ -132,7 +132,7 @@ class UpCommandConfig(_EngineClusterConfig):
 
     instances: int | None = cluster_option(
         None,
-        "Run one pool of this many equal vLLM instances, each of which can prefill and decode. "
+        "Run one pool of this many equal vLLM or SGLang instances, each of which can prefill and decode. "
         "It replaces --prefill and --decode.",
         variable="UP_INSTANCES",
         positive=True,
@@ -162,17 +162,18 @@ class UpCommandConfig(_EngineClusterConfig):
     sglang_args: str = model_option("", "As --vllm-args, for every SGLang server.", lambda text: shlex.join(shlex.split(text)))
 
     def check_pool(self) -> None:
-        """Raise ConfigError if ``--instances`` is combined with another engine than vLLM, or with an option of one role."""
+        """Raise ConfigError if ``--instances`` is combined with the reference engine, or with an option of one role."""
         if self.instances is None:
             return
-        if self.engine is not Engine.VLLM:
+        if self.engine is Engine.REFERENCE:
             raise ConfigError(
-                "--instances requires --engine vllm",
-                why=f"the roles of the {self.engine.value} engine are fixed",
-                hint="Pass --engine vllm, or use --prefill and --decode.",
+                "--instances requires --engine vllm or sglang",
+                why="the roles of the reference engine are fixed",
+                hint="Pass --engine, or use --prefill and --decode.",
             )
         counts_hint = "Use --instances for one pool, or --prefill and --decode for fixed roles."
-        sizes_hint = "Give all instances one size, as in --vllm-args='--tensor-parallel-size 2'. Unequal sizes need fixed roles."
+        example = f"--{self.engine.value}-args='--tensor-parallel-size 2'"
+        sizes_hint = f"Give all instances one size, as in {example}. Unequal sizes need fixed roles."
         conflicts = (
             ("--prefill", not is_unset(self.prefill), counts_hint),
             ("--decode", not is_unset(self.decode), counts_hint),

@@ -22,6 +22,7 @@ from kvferry.workers.models import read_json
 __all__ = ["build_sglang_processes", "build_sglang_server", "require_sglang"]
 
 _PAGE_SIZE = 16
+_UNUSED_POOL_BYTES = 2 << 20  # A server of role both hands nothing off, so it stages nothing. This is one huge page.
 _STORE = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
 
 
@@ -36,7 +37,13 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
     specs = [router_over(config, port, (), (), directory_of(run_dir))]
     for role, engine_port, sidecar in configure_sidecars(config, run_dir, options.store_bytes, "sglang"):
         tp_size = options.prefill_tp_size if role.prefills else options.decode_tp_size
-        flags = ["--disaggregation-transfer-backend=kvferry", f"--tp-size={tp_size}"]
+        flags = [f"--tp-size={tp_size}"]
+        environment = {"KVFERRY_SOCKET_DIR": str(sidecar.socket_dir)}
+        pool_bytes = _UNUSED_POOL_BYTES
+        if role is not Role.BOTH:
+            flags.append("--disaggregation-transfer-backend=kvferry")
+            environment["KVFERRY_STAGING_BYTES"] = os.environ.get("KVFERRY_STAGING_BYTES", str(config.pool_bytes))
+            pool_bytes = sidecar.pool_bytes
         if sidecar.store_bytes:
             flags += list_store_flags(socket_dir=str(sidecar.socket_dir))
         if sidecar.store_bytes and role.prefills:  # Like HiCache, events make SGLang compile its hash extension.
@@ -44,9 +51,8 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
             events = {"publisher": "zmq", "endpoint": f"ipc://{run_dir}/{sidecar.node}.events"}
             flags.append(f"--kv-events-config={json.dumps(events)}")
         flags += shlex.split(arguments or options.sglang_args)
-        staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES", str(config.pool_bytes))
-        environment = {"KVFERRY_SOCKET_DIR": str(sidecar.socket_dir), "KVFERRY_STAGING_BYTES": staging_bytes}
-        specs.append(ProcessSpec(f"{sidecar.node}-daemon", ("daemon", *to_arguments(replace(sidecar, grow_pool=True)))))
+        daemon = replace(sidecar, pool_bytes=pool_bytes, grow_pool=True)
+        specs.append(ProcessSpec(f"{sidecar.node}-daemon", ("daemon", *to_arguments(daemon))))
         specs.append(build_sglang_server(config, sidecar.node, role, model_dir, engine_port, flags, **environment))
     return specs
 

@@ -14,7 +14,7 @@ from tests.fakes.vllm import free_port
 from tests.support.guides import read_blocks
 from tests.workers.conftest import wait_until
 
-(INIT,), (ROUTER, *VLLM), (_, VERIFY), SGLANG, (HELM,) = (
+(INIT,), (ROUTER, *VLLM), (_, VERIFY), (SGLANG_POOL,), SGLANG, (HELM,) = (
     [shlex.split(line) for line in block.splitlines()] for block in read_blocks("deploy/production.md", "sh")
 )
 

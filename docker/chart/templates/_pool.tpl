@@ -11,9 +11,6 @@ Fills in the dict that describes one pod of a pool. It receives root, role and i
 {{- $all := .root.Values -}}
 {{- $values := mergeOverwrite (pick $all "engine" "sidecar" "pod" | deepCopy) (get $all .role | default dict | deepCopy) -}}
 {{- $engine := $values.engine -}}
-{{- if and (eq .role "both") (ne $engine.kind "vllm") -}}
-{{- fail "The role both needs engine.kind=vllm. SGLang's roles are fixed, so set roles={prefill,decode}." -}}
-{{- end -}}
 {{- $nodes := $engine.nodes | default 1 | int -}}
 {{- if ne "1" (include "kvferry.flag" (list $engine.args "--nnodes" "-n") | default "1") -}}
 {{- fail "Set engine.nodes instead of --nnodes in engine.args, so that the chart creates a pod for each node." -}}

@@ -20,7 +20,7 @@ Prints what a pod's sidecar allocates, in bytes. It receives role, sidecar and s
 {{- $numPools := mul $server.ranks $poolsPerRank -}}
 {{- $staging = div $staging $poolsPerRank -}}
 {{- /* The first rank's pool starts with --pool-bytes. If that is not the default, so do the others. No pool shrinks. */ -}}
-{{- $initial := include "kvferry.option" (list $sidecar "--pool-bytes") | default "1Gi" -}}
+{{- $initial := include "kvferry.option" (list $sidecar "--pool-bytes") | default $server.poolBytes | default "1Gi" -}}
 {{- $initial = include "kvferry.sizeBytes" (list "--pool-bytes" $initial) | int64 -}}
 {{- if ne $initial 1073741824 }}{{ $staging = max $staging $initial }}{{ end -}}
 {{- $sum := printf "%v x %s for staging" $numPools (include "kvferry.quantity" $staging) -}}

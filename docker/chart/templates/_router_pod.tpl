@@ -29,7 +29,7 @@
       env:
         {{- include "kvferry.memberEnv" . | nindent 8 }}
         {{- include "kvferry.auditKeyEnv" . | nindent 8 }}
-        {{- if has "sglang" (list .Values.engine.kind (.Values.prefill.engine).kind (.Values.decode.engine).kind) }}
+        {{- if has "sglang" (list .Values.engine.kind (.Values.prefill.engine).kind (.Values.decode.engine).kind ((.Values.both).engine).kind) }}
         {{- include "kvferry.sglangAdminKeyEnv" (list . $router) | nindent 8 }}
         {{- end }}
         {{- include "kvferry.entries" $router.env | nindent 8 }}

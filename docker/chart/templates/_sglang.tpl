@@ -17,9 +17,10 @@
 {{- fail (printf "Each instance of role %s has %d pipeline stage(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $pp $tp .nodes) -}}
 {{- end -}}
 {{- $ranks := div (mul $tp $pp $replicas) .nodes -}}
-{{- $addsStore := and .sidecar.storeBytes (eq .role "prefill") -}}
+{{- $handsOff := ne .role "both" -}}
+{{- $addsStore := and .sidecar.storeBytes (ne .role "decode") -}}
 {{- $hasStore := or $addsStore (has "--enable-hierarchical-cache" $engine.args) -}}
-{{- $hasCache := or (eq .role "prefill") (has "--disaggregation-decode-enable-radix-cache" $engine.args) -}}
+{{- $hasCache := or (ne .role "decode") (has "--disaggregation-decode-enable-radix-cache" $engine.args) -}}
 command: [python3, -m, sglang.launch_server]
 args:
   - {{ print "--model-path=" $values.model.name | quote }}
@@ -41,9 +42,11 @@ args:
   {{- end }}
   - --page-size=64
   - --enable-metrics
+  {{- if $handsOff }}
   - --disaggregation-mode={{ .role }}
   - --disaggregation-transfer-backend=kvferry
   - --disaggregation-bootstrap-port=8998
+  {{- end }}
   {{- if $values.auth.enabled }}
   {{- /* SGLang has no variable for its API key. */}}
   - --api-key=$(ENGINE_API_KEY)
@@ -84,8 +87,13 @@ peerPorts: {{ eq .role "prefill" | ternary (list $bootstrapPort 8000) list | toJ
 publishers: {{ max $dp $attentionDp }}
 ranks: {{ $ranks }}
 schedulers: {{ $replicas }}
+{{- if $handsOff }}
 {{- $staging := include "kvferry.variable" (list $engine.env "KVFERRY_STAGING_BYTES") }}
 stagingBytes: {{ $staging | default $engine.connector.staging_bytes | default "1Gi" | toJson }}
+{{- else }}
+stagingBytes: 0
+poolBytes: 2Mi
+{{- end }}
 {{- /* A decode rank with such a drafter divides its staging memory between prefill instances with and without it. */}}
 {{- $drafter := include "kvferry.flag" (list $engine.args "--speculative-algorithm" "--speculative-algo") }}
 poolsPerRank: {{ and (eq .role "decode") (regexMatch "(?i)EAGLE|NEXTN" $drafter) | ternary 2 1 }}

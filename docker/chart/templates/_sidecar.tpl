@@ -36,6 +36,10 @@ args:
   - {{ printf "--rdma-%s=%s" (kebabcase $name) . | quote }}
   {{- end }}
   {{- end }}
+  {{- with .server.poolBytes }}
+  - --pool-bytes={{ . }}
+  - --grow-pool
+  {{- end }}
   {{- with .sidecar.storeBytes }}
   - --store-bytes={{ include "kvferry.text" . }}
   {{- end }}

@@ -10,6 +10,7 @@ pool's merged values), nodes and isLeader, and returns:
   publishers           The number of consecutive ports that may carry KV events.
   ranks, schedulers    The number of each in one pod.
   stagingBytes         The size of each rank's staging pool.
+  poolBytes            The sidecar's --pool-bytes, if the engine stages too little for the default.
   storeRanks           The number of ranks for which the sidecar allocates storeBytes. It is at least minStoreRanks.
 */}}
 {{- define "kvferry.engine.vllm" -}}

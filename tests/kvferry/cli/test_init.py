@@ -37,6 +37,7 @@ def read_variables(folder, **own):
     ("commands", "num_values"),
     [
         ([production.INIT, production.ROUTER, *production.VLLM], 7),
+        ([production.INIT, production.ROUTER, production.SGLANG_POOL], 6),
         ([production.INIT, production.ROUTER, *production.SGLANG], 7),
         ([production.HELM], 5),
     ],

@@ -39,16 +39,13 @@ def connect(address, hostname, ca, key):
 def check_serving(runtime, http, model, path, prompt):
     """Require that the router needs a key, hands KV off over ``path``, and returns the text that Transformers generates.
 
-    Return the number of tokens in the prompt.
+    With ``path`` None, it must hand nothing off. Return the number of tokens in the prompt.
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     def count_handoffs():
-        return sum(
-            map(
-                float, re.findall(rf'^kvferry_handoffs_total{{.*path="{path}".*}} (\S+)', http.get("/metrics").text, re.MULTILINE)
-            )
-        )
+        pattern = rf'^kvferry_handoffs_total{{.*path="{path or ".*"}".*}} (\S+)'
+        return sum(map(float, re.findall(pattern, http.get("/metrics").text, re.MULTILINE)))
 
     before = count_handoffs()
     body = {"model": "tiny", "prompt": prompt, "max_tokens": 8, "temperature": 0}
@@ -61,15 +58,18 @@ def check_serving(runtime, http, model, path, prompt):
     expected = tokenizer.decode(output[0, inputs.input_ids.shape[1] :], skip_special_tokens=True)
     # Engines differ in whether they return an incomplete last character.
     assert response.json()["choices"][0]["text"].rstrip("\ufffd") == expected.rstrip("\ufffd") != ""
-    runtime.wait_for(lambda: count_handoffs() > before, f"a hand-off over {path}", 60)
+    if path:
+        runtime.wait_for(lambda: count_handoffs() > before, f"a hand-off over {path}", 60)
+    else:
+        assert count_handoffs() == before
     return inputs.input_ids.shape[1]
 
 
-def count_engine_blocks(http):
-    """Return how many blocks the router knows in each instance's own cache. Only KV events tell it. Needs an admin key."""
+def count_engine_blocks(http, tier_name="engine"):
+    """Return how many blocks the router knows in a tier of each instance. Needs an admin key."""
     instances = http.post("/admin/api/ListInstances", json={}).raise_for_status().json()["instances"]
     return {
-        each["name"]: sum(tier["counts"].get("cached", 0) for tier in each["tiers"] if tier["tier"] == "engine")
+        each["name"]: sum(tier["counts"].get("cached", 0) for tier in each["tiers"] if tier["tier"] == tier_name)
         for each in instances
     }
 

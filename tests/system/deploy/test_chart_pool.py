@@ -71,14 +71,29 @@ def test_routers_are_told_which_model_may_scale_to_zero(kind):
     assert {"--scale-to-zero=m", f"--engine={kind}"} < set(get_container(objects, "router", "router")["args"])
 
 
-def test_moving_to_one_pool_restarts_no_pod_and_cuts_off_none_that_drains():
-    fixed, mixed, pool = (render({"roles": roles}) for roles in (["prefill", "decode"], ["prefill", "decode", "both"], ["both"]))
+def test_sglang_pool_has_plain_servers_with_a_store_and_no_staging_memory():
+    objects = render(POOL | {"both": {"engine": {"kind": "sglang", "tensorParallelSize": 4}}, "sidecar": {"storeBytes": "8Gi"}})
+    arguments = get_container(objects, "both", "engine")["args"]
+    assert "--enable-hierarchical-cache" in arguments
+    assert not any(each.startswith("--disaggregation") for each in arguments)
+    sidecar = get_container(objects, "both", "sidecar")
+    assert {"--role=both", "--pool-bytes=2Mi", "--grow-pool"} < set(sidecar["args"])
+    assert sidecar["resources"]["requests"]["memory"] == f"{4 * (8192 + 2) + 2048}Mi"
+    assert "SGLANG_ADMIN_API_KEY" in [each["name"] for each in get_container(objects, "router", "router")["env"]]
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+def test_moving_to_one_pool_restarts_no_pod_and_cuts_off_none_that_drains(kind):
+    stages = ["prefill", "decode"], ["prefill", "decode", "both"], ["both"]
+    fixed, mixed, pool = (render({"roles": roles, "engine": {"kind": kind}}) for roles in stages)
     for before, after, kept in (
         (fixed, mixed, ("router", "redis", "prefill", "decode")),
         (mixed, pool, ("router", "redis", "both")),
     ):
         for component in kept:
-            assert find_workload(before, f"kvferry-{component}") == find_workload(after, f"kvferry-{component}")
+            old, new = (find_workload(each, f"kvferry-{component}")["spec"] for each in (before, after))
+            # The routers' deadline follows the slowest engine's start, and changing it restarts nothing.
+            assert old | {"progressDeadlineSeconds": 0} == new | {"progressDeadlineSeconds": 0}
     engines = {"prefill", "decode", "both"}
     assert [list_peers(mixed, role, 7200) for role in engines] == [engines] * 3
     assert list_peers(pool, "both", 7200) == engines
@@ -105,7 +120,6 @@ def test_pool_values_override_shared_ones_and_size_the_routers():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        (POOL | {"engine": {"kind": "sglang"}}, "SGLang's roles are fixed"),
         ({"roles": ["prefill"]}, "roles must include both, or prefill and decode"),
         ({"roles": ["pool"]}, "roles"),
         ({"roles": ["decode", "both"], "both": {"engine": {"connector": {"device_path": "nixl"}}}}, "decode but nixl for both"),
