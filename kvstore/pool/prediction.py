@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from operator import attrgetter
 from zlib import crc32
 
@@ -33,6 +34,9 @@ _BATCH_FRACTION = 1 / 32
 # This tiny factor breaks ties between equal eviction scores in the simulated pools. Older keys score slightly lower, so that they
 # are evicted first.
 _TIE_BREAK = 1e-13
+# The simulations follow the pool in batches of this many events. One event alone would take several times as long, because its
+# code is no longer in the CPU's caches, and it would delay a small read by a tenth.
+_MAX_PENDING_EVENTS = 16
 _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
 
@@ -49,6 +53,7 @@ class HitPredictor:
         self._policy = policy
         self._set_sample(num_blocks)
         num_rows = int((SIZE_FACTORS[-1] + 1 + _BATCH_FRACTION) * self._size) + 1
+        self._events: list[Callable[[], None]] = []
         self._row_of: dict[BlockKey, int] = {}
         self._keys: dict[int, BlockKey] = {}
         self._num_used_rows = 0
@@ -72,10 +77,11 @@ class HitPredictor:
 
         A larger pool's sample is a subset of a smaller one's, so the simulations of a growing pool continue.
         """
+        self._catch_up()
         earlier_rate = self._rate
         self._set_sample(num_blocks)
         self._num_found_by_level *= self._rate / earlier_rate
-        self.forget([key for key in self._row_of if crc32(key) > self.max_hash])
+        self._forget([key for key in self._row_of if crc32(key) > self.max_hash])
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
         """Add newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
@@ -93,28 +99,14 @@ class HitPredictor:
             sampled: Each block's key, the category that the eviction policy has assigned to it, and the time of its last use.
             num_protected: The number of blocks in the real pool that cannot be evicted.
         """
-        # Blocks that were stored while the pool was smaller may have left the sample since.
-        sampled = [each for each in sampled if crc32(each[0]) <= self.max_hash]
-        if not sampled:
-            return
-        keys, classes, times = zip(*sampled[-self._size :], strict=True)
-        rows = np.array(list(map(self._find_row, keys)))
-        self._num_pending += int(np.count_nonzero(self._levels[rows]))
-        self._levels[rows] = 0
-        self._classes[rows] = classes
-        self._times[rows] = times
-        self._sequence[rows] = np.arange(self._num_released, self._num_released + len(rows))
-        self._num_released += len(rows)
-        if self._num_pending > _BATCH_FRACTION * self._size:
-            self._evict(len(rows), num_protected * self._rate)
+        self._defer(partial(self._add, sampled, num_protected))
 
     def forget(self, keys: Iterable[BlockKey | None]) -> None:
         """Remove keys from the simulated pools.
 
         This is for blocks whose presence does not depend on the pool's size, such as pinned and deleted ones.
         """
-        if rows := [self._row_of[key] for key in dict.fromkeys(keys) if key in self._row_of]:
-            self._drop_rows(rows)
+        self._defer(partial(self._forget, list(keys)))
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
         """Replay a prefix lookup in simulated pools, to predict the hit ratio at other pool sizes.
@@ -139,6 +131,52 @@ class HitPredictor:
         ``sampled`` has those of its keys that the simulation tracks. The real lookup asked for ``num_asked`` blocks and found
         ``num_found``.
         """
+        self._defer(partial(self._count, sampled, num_asked, num_found, now))
+
+    def predict(self) -> tuple[PredictedHitRatio, ...]:
+        """Return the block hit ratio that recent lookups would have had at each multiple of the pool's size in SIZE_FACTORS.
+
+        The result is empty before the first lookup.
+        """
+        self._catch_up()
+        if not self._num_asked:
+            return ()
+        found = self._num_found_by_level[:_ABSENT].cumsum() / self._rate
+        ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
+        return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
+
+    def _defer(self, event: Callable[[], None]) -> None:
+        self._events.append(event)
+        if len(self._events) == _MAX_PENDING_EVENTS:
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        events = self._events
+        self._events = []
+        for event in events:
+            event()
+
+    def _add(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
+        # Blocks that were stored while the pool was smaller may have left the sample since.
+        sampled = [each for each in sampled if crc32(each[0]) <= self.max_hash]
+        if not sampled:
+            return
+        keys, classes, times = zip(*sampled[-self._size :], strict=True)
+        rows = np.array(list(map(self._find_row, keys)))
+        self._num_pending += int(np.count_nonzero(self._levels[rows]))
+        self._levels[rows] = 0
+        self._classes[rows] = classes
+        self._times[rows] = times
+        self._sequence[rows] = np.arange(self._num_released, self._num_released + len(rows))
+        self._num_released += len(rows)
+        if self._num_pending > _BATCH_FRACTION * self._size:
+            self._evict(len(rows), num_protected * self._rate)
+
+    def _forget(self, keys: Iterable[BlockKey | None]) -> None:
+        if rows := [self._row_of[key] for key in dict.fromkeys(keys) if key in self._row_of]:
+            self._drop_rows(rows)
+
+    def _count(self, sampled: Sequence[BlockKey], num_asked: int, num_found: int, now: float) -> None:
         weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
         self._counted_at = now
         self._num_asked = weight * self._num_asked + num_asked
@@ -147,17 +185,6 @@ class HitPredictor:
         self._num_found_by_level *= weight
         if rows:
             self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
-
-    def predict(self) -> tuple[PredictedHitRatio, ...]:
-        """Return the block hit ratio that recent lookups would have had at each multiple of the pool's size in SIZE_FACTORS.
-
-        The result is empty before the first lookup.
-        """
-        if not self._num_asked:
-            return ()
-        found = self._num_found_by_level[:_ABSENT].cumsum() / self._rate
-        ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
-        return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
 
     def _set_sample(self, num_blocks: int) -> None:
         self._size = min(num_blocks, _MAX_SAMPLED)
