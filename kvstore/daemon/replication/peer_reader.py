@@ -113,6 +113,7 @@ class PeerReader:
     stalls: StallWatch
 
     def __post_init__(self) -> None:
+        self._ours: NodeInfo | None = None
         self._listing: dict[NodeAddress, NodeInfo] = {}
         # When the node list was last fetched for each holder that it lacked, or showed with another layout.
         self._refreshed_for: dict[NodeAddress, float] = {}
@@ -151,7 +152,7 @@ class PeerReader:
                 is_supported = False
             return [Replica(address, len(found)) for address, found in held.items()]
 
-        sources = await self._find_sources(self.describe(), locate, is_patient=True) if self.state.lifecycle.takes_work else []
+        sources = await self._find_sources(self._describe(), locate, is_patient=True) if self.state.lifecycle.takes_work else []
         return [(info, held[info.address]) for info, _ in sources] if is_supported else None
 
     def note_failure(self, peer: NodeInfo, keys: Sequence[BlockKey], error: KvferryError) -> None:
@@ -161,6 +162,12 @@ class PeerReader:
         why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
         self.lookups.misses.note(keys, why, self.state.clock.now(), f"{peer.address}: {error.what}")
         self._start_cooldown(peer.address, error)
+
+    def _describe(self) -> NodeInfo:
+        """Return a directory entry of the pool that has its current addresses and worker."""
+        if self._ours is None or self._ours.worker is not self.state.worker_or_none:
+            self._ours = self.describe()
+        return self._ours
 
     def _note_stale(self, peer: NodeInfo, keys: Sequence[BlockKey]) -> None:
         detail = f"the directory listed it on {peer.address}"
@@ -285,7 +292,7 @@ class PeerReader:
             sparse.update(each.address for each in found if each.is_sparse)
             return found
 
-        ours = self.describe()
+        ours = self._describe()
         sources = await self._find_sources(ours, locate, is_patient=patience is Patience.CLIENT)
         peers = [peer for peer, _ in sources[:_MAX_PEERS]]
         lengths = {peer.address: length for peer, length in sources[:_MAX_PEERS]}

@@ -154,6 +154,8 @@ def _divide(offers: Sequence[Offer], stored: int, end: int) -> tuple[float, tupl
     """
     offers = sorted(offers, key=lambda offer: offer.blocks)
     paces = [(offer.blocks, max(1, round(offer.seconds * _TICKS))) for offer in offers]
+    if len(offers) == 1:
+        return paces[0][1] * (end - stored) / _TICKS, (Stripe(offers[0].peer, stored, end),)
 
     def ends(time: int) -> list[int]:
         """Return the boundaries of the consecutive block ranges that the peers can send within ``time`` microseconds."""

@@ -66,7 +66,7 @@ class IncomingTransfers:
         """
         store = self.get_store()
         try:
-            blocks = await self.wait_for(grant, lambda: store.adopt(grant, epoch))
+            blocks = store.adopt(grant, epoch) or await self.wait_for(grant, lambda: store.adopt(grant, epoch))
         except KvferryError as error:
             self.on_end(error)
             raise
