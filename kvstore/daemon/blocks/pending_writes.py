@@ -33,37 +33,51 @@ class PendingWrites:
         count_prefix: Returns how many leading keys are in the pool's memory.
 
     Attributes:
-        changed: Is set when there is news for the directory. The reporter clears it.
+        changed: Is set when there is news for the directory.
+        overdue: Is set when a request has ended before its prompt was reported. Its next turn could not find this pool.
     """
 
     def __init__(self, count_prefix: Callable[[Sequence[BlockKey]], int]) -> None:
         self.changed = asyncio.Event()
+        self.overdue = asyncio.Event()
         self._count_prefix = count_prefix
         # Prompts that may still be in the engine's queue or prefill. That can take seconds, so peers do not wait for them.
         self._computing: dict[OwnerId, Write] = {}
         self._copying: dict[OwnerId, Write] = {}
+        self._unreported: set[OwnerId] = set()  # The owners of those prompts that have sealed blocks since the last report.
         self._progress = asyncio.Event()
 
     def begin(self, owner: OwnerId, keys: Sequence[BlockKey], num_cached: int, *, is_computed: bool) -> None:
         """Record a reservation. ``is_computed`` says that the KV exists, and only has to be copied."""
         if num_cached < len(keys):
-            self._computing[owner] = Write(keys, num_cached)
+            writes = self._copying if is_computed else self._computing
+            writes[owner] = Write(keys, num_cached)
             if is_computed:
-                self.note_computed(owner)
+                self.changed.set()
 
     def note_computed(self, owner: OwnerId) -> None:
-        """Record that the KV for the blocks of ``owner`` only has to be copied."""
+        """Record that the request ``owner`` has ended, so that the KV of its prompt only has to be copied."""
         if (write := self._computing.pop(owner, None)) is not None:
             self._copying[owner] = write
             self.changed.set()
+            self.overdue.set()
 
-    def note_sealed(self) -> None:
+    def note_sealed(self, owner: OwnerId | None = None) -> None:
         """Record that a worker or client has added blocks to the cache."""
+        if owner is not None and owner in self._computing:
+            self._unreported.add(owner)
         self._notify()
+
+    def begin_report(self) -> None:
+        self.changed.clear()
+        self.overdue.clear()
+        self._unreported.clear()
 
     def end(self, owner: OwnerId) -> None:
         """Forget the write of an owner that releases its blocks, whether or not it has sealed them."""
         self._computing.pop(owner, None)
+        if owner in self._unreported:
+            self.overdue.set()
         if self._copying.pop(owner, None) is not None:
             self._notify()
 

@@ -113,7 +113,7 @@ class Writes:
         is_value = await self._prepare_seal(request)
         store = self.state.generation.store
         store.seal(request.owner, request.blocks, request.keys, request.after)
-        self.pending_writes.note_sealed()
+        self.pending_writes.note_sealed(request.owner)
         if self.disk is not None:
             self.disk.wake()
         if request.after is not None:

@@ -39,7 +39,8 @@ CHECK_SECONDS = 10.0
 # The longest time for which a change stays unreported. Only a write is reported sooner.
 _REPORT_SECONDS = 1.0
 # A write is reported at once, as long as the pool's reports are _SPACING_SECONDS apart on average. They may run ahead of that
-# rate by _BURST_SECONDS. A busy pool thus batches its writes, and more so if the directory responds slowly.
+# rate by _BURST_SECONDS. A busy pool thus batches its writes, and more so if the directory responds slowly. Unless it does,
+# the prompt of a request that has already ended is exempt, which costs at most one report for each very short response.
 _SPACING_SECONDS = 0.1
 _SPACING_PER_LATENCY = 10
 _BURST_SECONDS = 2.0
@@ -144,6 +145,7 @@ class Reporter:
         # read before then, or they would overflow.
         self._report_at = 0.0
         self._wake_at = float("-inf")  # The earliest time at which a write ends the pause between steps.
+        self._is_slow = False  # Whether the directory's latency has lengthened that pause.
         self._check_at = 0.0
         self._mismatch_at = float("-inf")
 
@@ -161,7 +163,7 @@ class Reporter:
         """Report the pool's stored blocks to the directory until cancelled."""
         self._contents = None  # After an error, the blocks are listed again.
         while True:
-            self._pending_writes.changed.clear()
+            self._pending_writes.begin_report()
             seconds = await self._work()
             await self._pause(seconds)
 
@@ -169,7 +171,11 @@ class Reporter:
         """Sleep for ``seconds``, or until a write should be reported."""
         now = asyncio.get_running_loop().time
         until = now() + seconds
-        await asyncio.sleep(min(seconds, max(0.0, self._wake_at - now())))
+        spacing = min(seconds, max(0.0, self._wake_at - now()))
+        if spacing and not self._is_slow:
+            await wait_for_event(self._pending_writes.overdue, spacing)
+        else:
+            await asyncio.sleep(spacing)
         if now() >= until or not await wait_for_event(self._pending_writes.changed, until - now()):
             return
         if isinstance(self._directory, EmbeddedDirectory) and not await self._has_reader():
@@ -263,6 +269,7 @@ class Reporter:
             return _REPORT_SECONDS
         latency = now() - started
         spacing = min(max(_SPACING_SECONDS, _SPACING_PER_LATENCY * latency), _REPORT_SECONDS)
+        self._is_slow = spacing > _SPACING_SECONDS
         self._wake_at = min(max(self._wake_at, now() - _BURST_SECONDS), now()) + spacing
         if self._is_failing:
             log.info("inventory reporting resumed")

@@ -101,3 +101,44 @@ async def test_busy_pool_batches_its_writes():
         assert writer.directory.num_reports <= 20 + 5 * 10 + 2  # a burst, and ten a second
         await writer.pass_time(0.1)
         assert await writer.count_listed(draw_keys(499, 2)) == 2
+
+
+async def use_up_burst(writer):
+    for seed in range(30):
+        writer.store(draw_keys(seed, 2))
+        writer.writes.note_sealed()
+        await writer.pass_time()
+    assert await writer.count_listed(draw_keys(29, 2)) == 0
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+async def test_busy_pool_reports_a_prompt_as_soon_as_its_request_ends(is_sealed):
+    async with reporting(is_sparse=True) as writer:
+        await use_up_burst(writer)
+        keys = draw_keys("prompt", 30)
+        writer.writes.begin("prompt", keys, 0, is_computed=False)
+        if is_sealed:
+            writer.store(keys)
+            writer.writes.note_sealed("prompt")
+        assert await writer.count_listed(keys) == 0
+        (writer.writes.end if is_sealed else writer.writes.note_computed)("prompt")
+        assert await writer.count_listed(keys) == 30
+
+
+async def test_long_response_costs_a_busy_pool_no_extra_report():
+    async with reporting(is_sparse=True) as writer:
+        await use_up_burst(writer)
+        keys = draw_keys("turn", 40)
+        writer.writes.begin("prompt", keys[:30], 0, is_computed=False)
+        writer.store(keys[:30])
+        writer.writes.note_sealed("prompt")
+        await writer.pass_time(0.11)
+        assert await writer.count_listed(keys) == 30
+        num_reports = writer.directory.num_reports
+        writer.writes.begin("output", keys, 30, is_computed=True)
+        writer.writes.end("prompt")
+        writer.store(keys)
+        writer.writes.note_sealed("output")
+        writer.writes.end("output")
+        await writer.pass_time()
+        assert writer.directory.num_reports == num_reports
