@@ -395,7 +395,8 @@ class Attached:
 
     ``attachment`` is the sequence number of the attachment within this daemon incarnation. The memory socket echoes it.
     In a shared pool, ``membership`` names the engine's holds for as long as any of its workers stays attached.
-    ``batches_values`` says that the pool reads and writes many values in one call.
+    ``batches_values`` says that the pool reads and writes many values in one call, and ``frames_removals`` that its framed
+    socket carries RemoveValues.
     """
 
     address: NodeAddress
@@ -404,6 +405,7 @@ class Attached:
     attachment: int
     membership: int = 0
     batches_values: bool = False
+    frames_removals: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,7 @@ NEW_HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s8x{KEY_BYTES}s?7x")
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
 _NO_ALIAS = bytes(KEY_BYTES)
+_MAX_SET_BYTES = 1024 * KEY_BYTES  # Fewer keys are counted faster in a set than by sorting.
 MARKER_BYTES = 4
 _MARKER_START = 8
 _MARKER_END = 8 + MARKER_BYTES
@@ -189,7 +190,10 @@ def count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
 
     Only the first eight bytes of each key are compared, which is enough to tell keys apart.
     """
-    return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))
+    joined = b"".join(found)
+    if len(joined) <= _MAX_SET_BYTES:
+        return len(set(split_keys(joined)).difference(kept))
+    return len(np.setdiff1d(np.frombuffer(joined, np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:

@@ -3021,6 +3021,7 @@ class AttachResponse(_message.Message):
     ATTACHMENT_FIELD_NUMBER: _builtins.int
     MEMBERSHIP_FIELD_NUMBER: _builtins.int
     BATCHES_VALUES_FIELD_NUMBER: _builtins.int
+    FRAMES_REMOVALS_FIELD_NUMBER: _builtins.int
     arena_bytes: _builtins.int
     attachment: _builtins.int
     """The session's sequence number in this incarnation. The memory socket echoes it."""
@@ -3028,6 +3029,8 @@ class AttachResponse(_message.Message):
     """With an engine_id, the number that names the engine's holds for as long as any of its workers stays attached."""
     batches_values: _builtins.bool
     """The pool serves LeaseValues and the other batch calls. Its framed socket carries them, ProbeBlocks and DeleteBlocks."""
+    frames_removals: _builtins.bool
+    """The pool's framed socket carries RemoveValues."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -3041,10 +3044,11 @@ class AttachResponse(_message.Message):
         attachment: _builtins.int = ...,
         membership: _builtins.int = ...,
         batches_values: _builtins.bool = ...,
+        frames_removals: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "batches_values", b"batches_values", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "batches_values", b"batches_values", "frames_removals", b"frames_removals", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

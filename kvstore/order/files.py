@@ -17,9 +17,10 @@ import numpy as np
 import xxhash
 
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.kvstore.order.changes import ROW_WORDS, STAMP, Marks, Rows
+from kvferry.kvstore.order.changes import FROM_PEER, ROW_WORDS, STAMP, ChangeLog, Marks, Rows
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.gaps import DiskGaps
+from kvferry.kvstore.value_heads import get_marker
 
 STATE_FILE = "order.state"
 LOG_FILE = "order.log"
@@ -32,8 +33,15 @@ LEASE_KEY = BlockKey(bytes(KEY_BYTES))
 That record holds a deadline. Until then, the sidecar may acknowledge a put without first syncing the log to disk.
 """
 
+# A delete whose key has this prefix, followed by a marker, is the floor of a remove_all. Up to 0.7, it is a harmless delete.
+_REMOVAL_PREFIX = b"kvffloor"
+
 PIECE_BYTES = 1 << 20
 """A long log is read and written in pieces of this size, so that a slow drive can be told from one that hangs."""
+
+# The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
+# this many of each.
+_RECENT_RECORDS = 1 << 15
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -139,13 +147,87 @@ class SavedState:
         return None
 
 
+class RecentChanges:
+    """Logs the latest puts and deletes by this sidecar's clients, so that stale data stays invalid after a crash.
+
+    The log is a ring buffer in a file next to the sidecar's Unix sockets. Puts use its even slots and deletes its odd ones, so
+    that neither overwrites the other.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._fd: int | None = None
+        self._slots = [0, 1]
+
+    def resume(self, slots: Rows) -> None:
+        """After a restart, continue writing the on-disk ring buffer of puts and deletes where the previous process stopped.
+
+        ``slots`` has the positions of the existing records in that file, oldest first.
+        """
+        for parity in (0, 1):
+            if len(used := slots[slots % 2 == parity]):
+                self._slots[parity] = int(used[-1]) + 2
+
+    def add(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
+        records = [encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
+        while records:
+            slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
+            num_fitting = min(len(records), _RECENT_RECORDS - slot // 2)
+            self._slots[is_delete] = slot + 2 * num_fitting
+            self._write(records[:num_fitting], slot * RECORD_BYTES)
+            del records[:num_fitting]
+
+    def _write(self, records: Sequence[bytes], offset: int) -> None:
+        """Write to every other slot from ``offset`` on, in one system call that rewrites the slots between them unchanged."""
+        nbytes = (2 * len(records) - 1) * RECORD_BYTES
+        try:
+            if self._fd is None:
+                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            if len(records) == 1:
+                os.pwrite(self._fd, records[0], offset)
+                return
+            data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
+            for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
+                data[start : start + RECORD_BYTES] = record
+            os.pwrite(self._fd, data, offset)
+        # A failed write to this crash-recovery file is tolerable, because the put or delete is also recorded on the disk tiers
+        # and peers. It is not logged, because the sidecar already logs an error if it cannot save its state file in the same
+        # directory.
+        except OSError:
+            return
+
+    def close(self) -> None:
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+
+
 def encode_record(head: BlockKey, stamp: int, flags: int) -> bytes:
     low, high = _KEY.unpack(head)
     return _RECORD.pack(low, high, stamp, (low ^ high ^ stamp ^ _SALT) & ~_FLAGS | flags)
 
 
+def encode_removal(floor: Floor) -> tuple[BlockKey, int]:
+    """Return the key and the stamp of the delete that stands for the floor of a remove_all that spares no value."""
+    return BlockKey((_REMOVAL_PREFIX + floor.scope.marker).ljust(KEY_BYTES, b"\0")), floor.stamp
+
+
+def list_removals(rows: Rows) -> list[Floor]:
+    """Return the floors among the (key, timestamp) ``rows`` of a log file."""
+    found = rows[rows[:, 0] == int.from_bytes(_REMOVAL_PREFIX, "little")]
+    return [Floor(Scope(marker=get_marker(BlockKey(row.tobytes()))), int(row[STAMP])) for row in found]
+
+
 def encode_records(rows: Rows, flags: Rows) -> bytes:
     return np.column_stack((rows, _compute_checks(rows) | flags)).tobytes()
+
+
+def encode_changes(changes: ChangeLog, start: int, end: int, flags: int) -> Iterator[bytes]:
+    """Yield the records of a log's positions [start, end) in pieces, each of which holds the GIL only briefly."""
+    num_rows = PIECE_BYTES // RECORD_BYTES
+    for first in range(max(start, changes.start), end, num_rows):
+        rows, origins = changes.read(first, min(first + num_rows, end))
+        yield encode_records(rows, np.where(origins == FROM_PEER, 0, IS_OWN) | flags)
 
 
 def decode_records(data: bytes) -> tuple[Rows, Rows, Rows]:

@@ -56,15 +56,19 @@ class FoundValues:
     suspects: list[BlockKey] = field(default_factory=list)
 
 
-LookupQuery = tuple[object, memoryview, int, int, int, Sequence[ChangeLog], float, Callable[[list[BlockKey]], bool], Namespace]
+_MayRestore = Callable[[list[BlockKey]], bool]
+_Respond = Callable[[bytes], None]
+
+LookupQuery = tuple[object, memoryview, int, int, int, Sequence[ChangeLog], float, _MayRestore, _Respond, Namespace]
 """A request of ``native_pool.read_lookup``, followed by the fields of a :class:`ValueQuery` from ``memory`` to ``logs``, the
-longest retention in seconds, a function that says whether another tier may have any of some absent heads, and the tenant.
+longest retention in seconds, a function that says whether another tier may have any of some absent heads, one that sends the
+encoded response without using the pool, and the tenant.
 
 It is a plain tuple, because a class would cost each lookup a call.
 """
 
-LookupAnswer = tuple[bytes, int, list[BlockKey]]
-"""The encoded response to a lookup, the number of blocks that it found, and the heads that it reports as missing."""
+LookupAnswer = tuple[int, list[BlockKey]]
+"""The number of blocks that a lookup has found, and the heads that it has reported as missing."""
 
 
 def find_values(

@@ -67,10 +67,12 @@ _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
     14: api.COMMIT_VALUES,
     16: api.DELETE_VALUES,
 }
+# Only a sidecar that reports ``frames_removals`` serves this, and only a BlockingChannel calls it.
+_REMOVAL_METHODS: dict[int, rpc.Rpc[Any, Any]] = {17: api.REMOVE_VALUES}
 _DELETE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {15: api.DELETE_BLOCKS}
 # Calls of these methods carry a timeout and metadata, and can be cancelled.
 _CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS | _DELETE_METHODS
-_METHODS = _STORE_METHODS | _BATCH_METHODS | _CONTEXT_METHODS
+_METHODS = _STORE_METHODS | _BATCH_METHODS | _REMOVAL_METHODS | _CONTEXT_METHODS
 _VALUE_METHODS = frozenset(each.method for each in (*_BATCH_METHODS.values(), api.DELETE_BLOCKS, api.PROBE_BLOCKS))
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
@@ -100,7 +102,8 @@ def has_tag(method: rpc.Rpc[Any, Any], *, batches_values: bool = False) -> bool:
     """Return whether the framed socket can carry ``method`` in every release, or in those that report ``batches_values``."""
     if method.method in _VALUE_METHODS:
         return batches_values
-    return method.method in _TAGS and _TAGS[method.method] not in _INDEX_METHODS
+    tag = _TAGS.get(method.method)
+    return tag is not None and tag not in _INDEX_METHODS and tag not in _REMOVAL_METHODS
 
 
 class _Context:
@@ -379,12 +382,12 @@ class Shortcut:
         handler: Serves any call, and all that arrive through gRPC.
         attempt: Gets the request and a function that sends the response. It may go on after that, while the caller wakes up.
             If it would have to wait, it does nothing and returns False.
-        answer: Gets the encoded request and returns the encoded response, or does nothing and returns None.
+        answer: Does the same with the encoded messages.
     """
 
     handler: Callable[[Any], Awaitable[Any]]
     attempt: Callable[[Any, Callable[[Any], None]], bool] | None = None
-    answer: Callable[[bytes], bytes | None] | None = None
+    answer: Callable[[bytes, Callable[[bytes], None]], bool] | None = None
 
     def __call__(self, request: Any, _: rpc.Call) -> Any:
         return self.handler(request)
@@ -458,8 +461,7 @@ class _Served(_Frames):
     def _try_shortcut(self, number: int, tag: int, payload: bytes) -> bool:
         shortcut = self._shortcuts[tag]
         try:
-            if number and shortcut.answer is not None and (response := shortcut.answer(payload)) is not None:
-                self.transport.write(_HEADER.pack(len(response), number, _RESULT) + response)
+            if number and shortcut.answer is not None and shortcut.answer(payload, partial(self._send_result, number)):
                 return True
             if shortcut.attempt is None:
                 return False
@@ -471,8 +473,10 @@ class _Served(_Frames):
 
     def _respond(self, number: int, method: rpc.Rpc[Any, Any], response: object) -> None:
         if number and not self.transport.is_closing():
-            payload = method.response.write(response).SerializeToString()
-            self.transport.write(_HEADER.pack(len(payload), number, _RESULT) + payload)
+            self._send_result(number, method.response.write(response).SerializeToString())
+
+    def _send_result(self, number: int, payload: bytes) -> None:
+        self.transport.write(_HEADER.pack(len(payload), number, _RESULT) + payload)
 
     def _send_error(self, number: int, method: rpc.Rpc[Any, Any], error: Exception) -> None:
         if not isinstance(error, KvferryError):

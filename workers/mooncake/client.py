@@ -117,10 +117,14 @@ class MooncakeClient(Client):
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
         """Remove this tenant's values from the fleet. Return how many this sidecar had, and False, as no peer has any left."""
         with self._lock:
-            self._prune_leases()
             if not keeps_leased:
                 self._read_at.clear()
+            self._prune_leases()
             kept = sorted(self._read_at, key=self._read_at.__getitem__)[-MAX_KEPT:]
+        channels = self._get_channels(changes=False)
+        if channels is not None and channels.attachment.attached.frames_removals:
+            with BlockingCalls(channels, self._namespace, _CLEAR_SECONDS) as calls:
+                return calls.remove_all(self._marker, kept), False
         work = partial(self._values.remove_all, self._marker, kept)
         return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 

@@ -515,7 +515,8 @@ nb::object read_lookup(nb::bytes message, bool is_put) {
 
 // kvstore/pool/values.py documents the query and the result.
 nb::object answer_lookup(Table& t, const ValueRequest& request, Object memory, size_t block_bytes, size_t max_blocks,
-                         uint64_t min_stamp, Object logs, double max_retention, Object may_restore, Name tenant, double now) {
+                         uint64_t min_stamp, Object logs, double max_retention, Object may_restore, Object respond, Name tenant,
+                         double now) {
     std::optional<FoundValues> found = make_finder(t, memory, block_bytes).find(request.heads, max_blocks, min_stamp, read_logs(logs), {});
     if (!found || !found->suspects.empty()) return nb::none();
     if (request.call == ValueCall::kPut) {
@@ -530,6 +531,7 @@ nb::object answer_lookup(Table& t, const ValueRequest& request, Object memory, s
     }
     const Ids& ids = found->ids;
     if (ids.empty() && found->absent.size() < request.heads.size()) return nb::none();
+    respond(write_bytes(write_sizes(found->sizes)));  // The rest takes about as long, and overlaps with the caller's own work.
     Keys sampled;
     const double retention = std::min(request.retention_seconds, max_retention);
     if (!ids.empty()) {
@@ -539,7 +541,7 @@ nb::object answer_lookup(Table& t, const ValueRequest& request, Object memory, s
         if (!request.space.empty()) t.move_to(ids, t.namespaces.open(request.space, tenant));
         t.release(ids, ids.size(), {}, retention ? now + retention : 0.0, now);
     }
-    return nb::make_tuple(write_bytes(write_sizes(found->sizes)), ids.size(), absent, write_keys(sampled), retention > 0);
+    return nb::make_tuple(ids.size(), absent, write_keys(sampled), retention > 0);
 }
 
 // Evicts the values of a DeleteValuesRequest, unless one is held or has a hard pin. Returns the response and the heads, or None.

@@ -43,6 +43,8 @@ _MAX_EXAMINED_BRANCHES = 256
 _DEFAULT_PROMPTS = 100
 _MAX_PROMPTS = 10_000  # A listed prefix takes about 50 bytes, so this many stay well within gRPC's message size limit.
 
+_NO_DISK = DiskIndex(0)
+
 _Rank = tuple[float, int, float]  # Of two prefixes, the one with the higher rank is listed first.
 
 
@@ -56,7 +58,7 @@ class Catalog:
     def __init__(self, pool: BlockPool, disk: DiskIndex | None) -> None:
         self._pool = pool
         self._memory = pool.stored()
-        self._disk = disk or DiskIndex(0)
+        self._disk = disk or _NO_DISK
         # A listing of cached prefixes sorts only a limited number of them, to bound its cost. This counts the rest, so that the
         # reported total includes them.
         self._num_unranked = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
@@ -32,17 +32,18 @@ class Deleter:
     disk: DiskTier | None
     deletions: Deletions = field(default_factory=Deletions)
 
-    def answer_delete(self, message: bytes) -> bytes | None:
-        """Do :meth:`delete_values` for an encoded request. Return None if that has to wait for a disk, a reader or a pin."""
+    def answer_delete(self, message: bytes, respond: Callable[[bytes], None]) -> bool:
+        """Do :meth:`delete_values` for an encoded request. Return False if that has to wait for a disk, a reader or a pin."""
         storage = self.gate.order.storage
         if self.disk is not None or (storage is not None and storage.may_have_to_save):
-            return None
+            return False
         if (evicted := self.state.last_generation.store.evict_values(message)) is None:
-            return None
+            return False
         response, heads = evicted
         self.gate.record_unpinned_deletes(heads)
+        respond(response)
         self.deletions.end(heads)
-        return response
+        return True
 
     async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""

@@ -212,8 +212,7 @@ class Leases:
 
         Older clients do not say whether they are reading a value, so the first held block is also checked for a value's header.
         """
-        exchange = self.gate.order.exchange
-        if exchange is None or not exchange.was_frozen:
+        if not self.gate.is_catching_up:
             return
         has_only_values = self.state.generation.store.fingerprint.model.startswith(VALUES_MODEL)
         holds_head = bool(held) and self._read_header(held[0]) is not None

@@ -79,9 +79,9 @@ class Members:
             # A worker that uses the pool as a KV store is told the number that identifies its engine (membership). It includes
             # that number in the ID of each block allocation, so that the sidecar can free those blocks when the engine leaves. A
             # prefill or decode worker gets 0, because the router chooses its allocation IDs.
-            names_holds = worker.engine_id or worker.role is Role.STORE
-            membership = engine.membership if names_holds else 0
-            yield session, replace(attached, membership=membership, batches_values=worker.role is Role.STORE)
+            is_store = worker.role is Role.STORE
+            membership = engine.membership if worker.engine_id or is_store else 0
+            yield session, replace(attached, membership=membership, batches_values=is_store, frames_removals=is_store)
         finally:
             engine.num_workers -= 1
             if not engine.num_workers:

@@ -174,7 +174,7 @@ class Sweeper:
         if scope.marker:
             later = [key for key in later if get_marker(key) == scope.marker]
         for first in range(0, len(later), _SLICE):
-            await self._discard(partial(self._select_dead, later[first : first + _SLICE]), scope)
+            await self._discard(partial(self._gate.select_removed, later[first : first + _SLICE], scope), scope)
             await asyncio.sleep(0)
 
     def _skip_named_on_disk(self, keys: list[BlockKey]) -> list[BlockKey]:

@@ -70,28 +70,25 @@ class ValueReads:
     own_directory: EmbeddedDirectory | None
     _numbers: count[int] = field(default_factory=count)
 
-    def answer_lookup(self, message: bytes, *, is_put: bool = False) -> bytes | None:
-        """Answer an encoded lookup, or a put of values that are all whole, in the native core. Return None if it cannot."""
+    def answer_lookup(self, message: bytes, respond: Callable[[bytes], None], *, is_put: bool = False) -> bool:
+        """Answer an encoded lookup, or a put of values that are all whole, in the native core. Return False if it cannot."""
         state = self.pool.state
         generation = state.generation_or_none
         # The disk tier learns of a lookup's retention time only from a hold.
         if generation is None or state.session_or_none is None or not IS_AVAILABLE or (self.disk is not None and not is_put):
-            return None
+            return False
         store = generation.store
         if not store.has_only_values or not self.deleter.deletions.is_empty or (lookup := read_lookup(message, is_put)) is None:
-            return None
+            return False
         request, owner, namespace, markers = lookup
-        if owner in self.long_reads:
-            return None
+        if owner in self.long_reads or self.gate.is_catching_up:
+            return False
         min_stamp = self.gate.find_safe_stamp(store.weights, namespace, markers)
         finding = (generation.arena.data, store.block_bytes, MAX_BLOCKS, min_stamp, self.gate.order.list_used_logs())
-        query = (request, *finding, self.holds.max_retention_seconds, self._may_restore, get_tenant(namespace))
-        if (answer := store.answer_lookup(query)) is None:
-            return None
-        self.gate.require_caught_up()  # This comes last, because a put of a new value need not wait.
-        response, num_found, missing = answer
-        self.lookups.count_values(namespace, num_found, missing)
-        return response
+        query = (request, *finding, self.holds.max_retention_seconds, self._may_restore, respond, get_tenant(namespace))
+        if (answer := store.answer_lookup(query)) is not None:
+            self.lookups.count_values(namespace, *answer)
+        return answer is not None
 
     def try_read(self, request: LeaseValues, respond: Callable[[HeldValues], None]) -> bool:
         """Respond with the values that are in memory, or with the miss of all. Return False if that needs a restore.

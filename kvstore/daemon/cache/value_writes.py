@@ -81,7 +81,7 @@ class ValueWrites:
 
     def _plan(self, request: ReserveValues) -> tuple[tuple[int, ...], int]:
         store = self.pool.require_store(request.owner)
-        room = self.pool.count_room(store, request.namespace)
+        room = self.pool.count_room(store, request.namespace) if len(request.heads) > 1 else 1
         return plan_reservation(request.sizes, self.gate.probe(request.heads), room, store.block_bytes)
 
     def _allocate(self, request: ReserveValues, sizes: tuple[int, ...], num_blocks: int) -> HeldValues:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from functools import partial
 from itertools import starmap
 from pathlib import Path
+from typing import TypeVar
 
 from kvferry.common import logs
 from kvferry.control import Empty
@@ -38,6 +39,8 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress
 
 audit = logging.getLogger("kvferry.audit")
+
+T = TypeVar("T")
 
 # How long the RemoveValues RPC waits for a bulk deletion before it tells the client to call again. It must respond before the
 # client's timeout, which would end the client's session with the sidecar.
@@ -74,7 +77,7 @@ class OrderService:
         self.storage = order.storage = Storage(order, socket_dir, disk_dir)
         self.exchange = order.exchange = Exchange(order, self.storage, directory, channels, address)
         self._pools: list[tuple[PoolState, Gate]] = []
-        self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
+        self._removals: dict[str, asyncio.Task[tuple[RemovedValues, Callable[[], None]]]] = {}
 
     def add_pool(self, state: PoolState, gate: Gate) -> None:
         self._pools.append((state, gate))
@@ -140,7 +143,9 @@ class OrderService:
         await asyncio.wait([task], timeout=_CALL_SECONDS)
         if not task.done() or task.cancelled():
             raise OverloadedError("the values are still being removed", hint="Retry.")
-        return task.result()
+        removed, finish = task.result()
+        asyncio.get_running_loop().call_soon(finish)  # It follows the response, but precedes the caller's next call.
+        return removed
 
     async def _save_last(self) -> None:
         order = self._order
@@ -155,10 +160,10 @@ class OrderService:
                     swept_version = version
         await self.storage.save_last(swept_version)
 
-    async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
+    async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> tuple[Floor, str]:
         """Record a request to erase the stored data in ``scope``, such as a tenant's, and send it to all peer sidecars.
 
-        Return an error message if the peers could not be listed, and otherwise an empty string.
+        Return its floor, and an error message if the peers could not be listed.
         """
         exchange = self.exchange
         listing_error = await exchange.refresh_peers()
@@ -168,22 +173,28 @@ class OrderService:
         floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
         self._order.add_floor(floor, floor.stamp)
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
-        return listing_error
+        return floor, listing_error
 
-    async def _remove_values(self, request: RemoveValues) -> RemovedValues:
+    async def _remove_values(self, request: RemoveValues) -> tuple[RemovedValues, Callable[[], None]]:
+        """Return the result of a removal, and a function that evicts its last values from memory. The floor hides them."""
         await self.exchange.wait_until_current(for_values=True)
         pools = [(state, gate) for state, gate in self._pools if (store := state.store_or_none) and store.has_only_values]
-        found = await asyncio.gather(*(_list_values(state, gate.disk, request.marker) for state, gate in pools))
+        found = await _gather([_list_values(state, gate.disk, request.marker) for state, gate in pools])
         scope = Scope(marker=request.marker)
-        listing_error = await self._issue(scope, request.kept)
-        removals = [_remove_dead(*pool, heads, scope) for pool, heads in zip(pools, found, strict=True)]
-        unsaved, *failures = await asyncio.gather(self.storage.save(), *removals)
+        floor, listing_error = await self._issue(scope, request.kept)
+        unsaved = await self.storage.save_removal(floor)
+        failures = await _gather([_remove_dead(*pool, heads, scope) for pool, heads in zip(pools, found, strict=True)])
         problems = [f"the removal may not outlast a power failure ({unsaved})"] if unsaved else []
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
         count = partial(count_distinct, found, request.kept)
         num_removed = count() if sum(map(len, found)) <= _DISK_BATCH_BYTES else await in_own_thread(count)
-        return RemovedValues(num_removed, tuple(problems))
+
+        def finish() -> None:
+            for (_, gate), heads in zip(pools, found, strict=True):
+                _discard_removed(gate, split_keys(heads[-_SLICE * KEY_BYTES :]), scope)
+
+        return RemovedValues(num_removed, tuple(problems)), finish
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
         """Resend a client's ``remove_all``, which deletes a tenant's key-value entries, to the sidecars that have missed it.
@@ -257,12 +268,11 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
-    the removal from disk failed.
+    the removal from disk failed. Without a disk, the last _SLICE entries are left to the caller.
     """
-    async for keys in _split(heads):
-        if dead := gate.select_removed(keys, scope):
-            gate.discard_all(dead)
     disk = gate.disk
+    async for keys in _split(heads if disk else heads[: -_SLICE * KEY_BYTES]):
+        _discard_removed(gate, keys, scope)
     store = state.store_or_none
     if disk is None or store is None:
         return ""
@@ -283,6 +293,16 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
         if num_removed is None:
             return disk.describe_failure() or "it is opening or slow"
     return ""
+
+
+def _discard_removed(gate: Gate, heads: list[BlockKey], scope: Scope) -> None:
+    if dead := gate.select_removed(heads, scope):
+        gate.discard_all(dead)
+
+
+async def _gather(work: list[Coroutine[None, None, T]]) -> list[T]:
+    """Do ``asyncio.gather``, without the cost of a task if there is only one."""
+    return [await work[0]] if len(work) == 1 else await asyncio.gather(*work)
 
 
 async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:

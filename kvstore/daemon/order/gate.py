@@ -31,6 +31,7 @@ from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import FoundValues, ValueQuery
 from kvferry.kvstore.value_heads import (
     Version,
+    is_head,
     read_header,
     read_version,
     read_versions,
@@ -105,6 +106,11 @@ class Gate:
         disk = self.disk
         is_open = disk is not None and disk.is_whole and self._named_store is self._state.store_or_none
         return self._format_name if is_open else ""
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
+        return self.order.exchange is not None and self.order.exchange.was_frozen
 
     def may_have(self, head: BlockKey) -> bool:
         """Return whether an entry that a client stored with ``put_value`` may be on this pool's disk, now or later.
@@ -210,9 +216,7 @@ class Gate:
         self.order.record(self.order.deletes, list(zip(heads, repeat(self.order.clock.stamp()))), self.origin)
 
     def require_caught_up(self) -> None:
-        """Raise OverloadedError while the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
-        exchange = self.order.exchange
-        if exchange is not None and exchange.was_frozen:
+        if self.is_catching_up:
             raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
     def read_version(self, key: BlockKey) -> Version | None:
@@ -264,10 +268,11 @@ class Gate:
         return [key for key, _, _, is_stale, _ in self._check_each(store, keys, NO_NAMESPACE) if is_stale]
 
     def select_removed(self, heads: Sequence[BlockKey], scope: Scope) -> list[BlockKey]:
-        """Return those of ``heads`` that the floor of their marker's ``scope`` has made stale, without a step for each."""
+        """Return those of ``heads`` that the floor of ``scope`` has made stale. For a marker, that takes no step for each."""
         floor = self.order.floors.get(scope)
         generation = self._state.generation_or_none
-        if floor is None or floor.kept or generation is None or not generation.store.has_only_values:
+        is_by_stamp = bool(scope.marker) and scope not in self.order.erased_at
+        if floor is None or floor.kept or not is_by_stamp or generation is None or not generation.store.has_only_values:
             return self.select_dead(heads)
         return select_older(generation.arena, generation.store.block_bytes, heads, generation.store.find(heads), floor.stamp)
 
@@ -382,7 +387,8 @@ class Gate:
         A value is a byte string that a client has stored and may since have replaced or deleted. ``key`` and ``block`` identify
         its first block.
         """
-        if self._state.last_generation.store.find((key,)) == (block,):
+        generation = self._state.last_generation
+        if is_head(generation.arena, generation.store.layout, block) and generation.store.find((key,)) == (block,):
             self.check_arrivals((key,), NO_NAMESPACE, is_source_current=is_source_current)
 
     def check_arrivals(self, heads: Sequence[BlockKey], namespace: Namespace, *, is_source_current: bool) -> None:

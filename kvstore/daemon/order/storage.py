@@ -13,14 +13,11 @@ import asyncio
 import contextlib
 import glob
 import logging
-import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-
-import numpy as np
 
 from kvferry.common import logs
 from kvferry.common.supervisor import essential
@@ -30,8 +27,9 @@ from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.disk.closed_formats import redate_records
 from kvferry.kvstore.order import files
-from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
+from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Rows
 from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LEASE_KEY, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
+from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.gaps import DiskGaps
 from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND
 
@@ -39,6 +37,7 @@ log = logging.getLogger(__name__)
 
 _BATCH_SECONDS = 0.5
 _RETRY_SECONDS = 1.0
+_RESPONSE_SECONDS = 0.005  # A save that a call does not need starts this much later, so that it does not delay the response.
 _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
 # The state file is rewritten at this interval with the current timestamp, so that a restarted sidecar's clock can resume from it.
@@ -47,9 +46,6 @@ _CLOCK_SECONDS = 60
 # about 2 ms.
 _MERGE_ROWS = 2048
 _MERGE_ENTRIES = 64  # The same for the floors and the peers' logs in the state file.
-# The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
-# this many of each.
-_RECENT_RECORDS = 1 << 15
 
 
 @dataclass(eq=False)
@@ -80,61 +76,6 @@ class _Copy:
     urgent: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class RecentChanges:
-    """Logs the latest puts and deletes by this sidecar's clients, so that stale data stays invalid after a crash.
-
-    The log is a ring buffer in a file next to the sidecar's Unix sockets. Puts use its even slots and deletes its odd ones, so
-    that neither overwrites the other.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._fd: int | None = None
-        self._slots = [0, 1]
-
-    def resume(self, slots: Rows) -> None:
-        """After a restart, continue writing the on-disk ring buffer of puts and deletes where the previous process stopped.
-
-        ``slots`` has the positions of the existing records in that file, oldest first.
-        """
-        for parity in (0, 1):
-            if len(used := slots[slots % 2 == parity]):
-                self._slots[parity] = int(used[-1]) + 2
-
-    def add(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
-        records = [files.encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
-        while records:
-            slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
-            num_fitting = min(len(records), _RECENT_RECORDS - slot // 2)
-            self._slots[is_delete] = slot + 2 * num_fitting
-            self._write(records[:num_fitting], slot * RECORD_BYTES)
-            del records[:num_fitting]
-
-    def _write(self, records: Sequence[bytes], offset: int) -> None:
-        """Write to every other slot from ``offset`` on, in one system call that rewrites the slots between them unchanged."""
-        nbytes = (2 * len(records) - 1) * RECORD_BYTES
-        try:
-            if self._fd is None:
-                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-            if len(records) == 1:
-                os.pwrite(self._fd, records[0], offset)
-                return
-            data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
-            for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
-                data[start : start + RECORD_BYTES] = record
-            os.pwrite(self._fd, data, offset)
-        # A failed write to this crash-recovery file is tolerable, because the put or delete is also recorded on the disk tiers
-        # and peers. It is not logged, because the sidecar already logs an error if it cannot save its state file in the same
-        # directory.
-        except OSError:
-            return
-
-    def close(self) -> None:
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
-
-
 class Storage:
     """Saves and loads a sidecar's history of puts, deletes and erases, so that stale data stays invalid after a restart.
 
@@ -146,7 +87,7 @@ class Storage:
     """
 
     def __init__(self, order: Order, socket_dir: Path, disk_dir: Path | None) -> None:
-        self.recent = RecentChanges(socket_dir / LOG_FILE)
+        self.recent = files.RecentChanges(socket_dir / LOG_FILE)
         self.peers: dict[str, str] = {}
         self.started_at = time.monotonic()
         self._order = order
@@ -260,6 +201,14 @@ class Storage:
             return ""
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
+    async def save_removal(self, floor: Floor) -> str:
+        """Do :meth:`save` for the floor of a remove_all. Without a disk, it only has to outlast this process."""
+        if floor.kept or self._disk_dir is not None or self._copies:
+            return await self.save()
+        self.recent.add([files.encode_removal(floor)], is_delete=True)
+        asyncio.get_running_loop().call_later(_RESPONSE_SECONDS, self.hurry)
+        return ""
+
     async def save_last(self, swept_version: int) -> None:
         """Save the sidecar's history of puts, deletes and erases to disk one last time, at a clean shutdown.
 
@@ -357,7 +306,7 @@ class Storage:
             if not has_failed:
                 renews_lease = self._order.lease.is_open and copy.is_ours and copy is not self._local
                 await wait_for_event(copy.changed, _BATCH_SECONDS if renews_lease else _CLOCK_SECONDS)
-            if has_failed or copy.floors_version == self._order.floors.version:
+            if has_failed or copy is self._local or copy.floors_version == self._order.floors.version:
                 await wait_for_event(copy.urgent, _RETRY_SECONDS if has_failed else _BATCH_SECONDS)
 
     async def _read(self, copy: _Copy) -> None:
@@ -370,6 +319,8 @@ class Storage:
             rows, flags, slots = await in_own_thread(decode) if len(data) > files.PIECE_BYTES else decode()
         if copy is self._local and len(rows):
             self.recent.resume(slots)
+            for floor in files.list_removals(rows):
+                self._order.add_floor(floor, floor.stamp)
             if state is None or state.boot_id == self._boot_id:
                 self._recent_since = int(rows[0, STAMP])
             # The in-memory logs of puts and deletes have a fixed size. If they are full, entries that are loaded later overwrite
@@ -490,7 +441,7 @@ class Storage:
         def write() -> int:
             pieces = [files.encode_record(LEASE_KEY, lease_end, 0)] if lease_end else []
             for changes, start, end in zip(order.logs, copy.ends, ends, strict=True):
-                pieces += _encode_changes(changes, start if offset else 1, end, IS_DELETE if changes is order.deletes else 0)
+                pieces += files.encode_changes(changes, start if offset else 1, end, IS_DELETE if changes is order.deletes else 0)
             if offset:
                 files.write_file(copy.directory / LOG_FILE, pieces, offset, self._count_piece)
             else:
@@ -505,14 +456,6 @@ class Storage:
         copy.ends = ends
         copy.lease_end = lease_end
         order.lease.note_saved(lease_end)
-
-
-def _encode_changes(changes: ChangeLog, start: int, end: int, flags: int) -> Iterator[bytes]:
-    """Yield the records of a log's positions [start, end) in pieces, each of which holds the GIL only briefly."""
-    num_rows = files.PIECE_BYTES // RECORD_BYTES
-    for first in range(max(start, changes.start), end, num_rows):
-        rows, origins = changes.read(first, min(first + num_rows, end))
-        yield files.encode_records(rows, np.where(origins == FROM_PEER, 0, IS_OWN) | flags)
 
 
 def _read_directory(directory: Path, on_progress: Callable[[], None]) -> tuple[SavedState | None, bytes]:

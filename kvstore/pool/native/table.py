@@ -164,7 +164,7 @@ class NativeTable(BlockTable):
     def answer_lookup(self, query: LookupQuery, now: float) -> LookupAnswer | None:
         if (answer := self._core.answer_lookup(*query, now)) is None:
             return None
-        response, num_found, missing, sampled, is_retained = answer
+        num_found, missing, sampled, is_retained = answer
         self._num_found += num_found
         self._sampled += sampled
         self._missing += missing
@@ -172,7 +172,7 @@ class NativeTable(BlockTable):
             self._count_lookups(now)
         if self.quotas.limits:
             self.enforce_quota(query[-1], 0)
-        return response, num_found, missing
+        return num_found, missing
 
     def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
         evicted = self._core.evict_values(message)

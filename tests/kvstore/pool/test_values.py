@@ -54,8 +54,11 @@ class Pool:
 
     def answer(self, message, now, *, is_put=False, min_stamp=0, may_restore=False):
         request, _, namespace, _ = native_pool.read_lookup(message, is_put)
-        query = (request, self.memory, BLOCK, NUM_BLOCKS, min_stamp, (), math.inf, lambda _: may_restore, namespace)
-        return self.blocks.answer_lookup(query, now)
+        sent = []
+        query = (request, self.memory, BLOCK, NUM_BLOCKS, min_stamp, (), math.inf, lambda _: may_restore, sent.append, namespace)
+        answer = self.blocks.answer_lookup(query, now)
+        assert len(sent) == (answer is not None)
+        return answer and (*sent, *answer)
 
     def describe(self):
         return {key: (block.id, block.hits, block.retained_until, block.namespace) for key, block in self.blocks.stored().items()}

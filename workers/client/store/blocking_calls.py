@@ -13,6 +13,7 @@ from kvferry.common.backports import Self
 from kvferry.control import Lease
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.order.messages import RemoveValues
 from kvferry.kvstore.value_batches import DEFERRED, EXISTS, DeletedValues
 from kvferry.kvstore.value_heads import NONCE_BYTES
 from kvferry.proto.codec import api, rpc
@@ -31,6 +32,7 @@ from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.store.blocks import MAX_UNCONFIRMED_SECONDS, count_max_keys
 from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
 from kvferry.workers.client.store.value_calls import RETRY_SECONDS, split_batches
+from kvferry.workers.client.store.values import require_complete
 from kvferry.workers.session.holds import VALUE_CALL_SECONDS
 
 T = TypeVar("T")
@@ -126,6 +128,10 @@ class BlockingCalls:
     def delete(self, heads: Sequence[BlockKey]) -> DeletedValues:
         """Try once to delete at most one batch of values."""
         return read_deleted(self._ask(api.DELETE_VALUES, write_delete(heads)))
+
+    def remove_all(self, marker: bytes, kept: Sequence[BlockKey]) -> int:
+        """Do :meth:`Values.remove_all` on a sidecar that reports ``frames_removals``."""
+        return require_complete(self._call(api.REMOVE_VALUES, RemoveValues(secrets.token_hex(8), marker, tuple(kept))))
 
     def _end_read(self, owner: OwnerId, started: float) -> None:
         if time.monotonic() - started > MAX_UNCONFIRMED_SECONDS:  # See ``confirm_read``.

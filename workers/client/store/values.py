@@ -182,10 +182,7 @@ class Values:
             num_removed, may_have_peers = await self.delete_marked(marker, set(kept))
             problem = "the sidecar runs an earlier release, and its peers may have more"
             removed = RemovedValues(num_removed, (problem,) if may_have_peers else ())
-        if removed.problems:
-            what = f"{removed.num_removed} values were removed, but the removal is incomplete"
-            raise PeerUnavailableError(what, why="; ".join(removed.problems), hint="Repeat the call once that is resolved.")
-        return removed.num_removed
+        return require_complete(removed)
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
         """Delete a tenant's key-value entries from the local sidecar only, except those whose keys are in ``kept``.
@@ -223,6 +220,14 @@ class Values:
 
 def count_bytes(parts: Parts) -> int:
     return len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
+
+
+def require_complete(removed: RemovedValues) -> int:
+    """Return the number of values that a removal has deleted. Raises PeerUnavailableError if any may be left."""
+    if removed.problems:
+        what = f"{removed.num_removed} values were removed, but the removal is incomplete"
+        raise PeerUnavailableError(what, why="; ".join(removed.problems), hint="Repeat the call once that is resolved.")
+    return removed.num_removed
 
 
 def join_into(values: list[bytes | None], heads: Sequence[BlockKey]) -> Take:

@@ -223,6 +223,35 @@ def test_sidecar_that_was_offline_does_not_bring_back_removed_values(join, open_
     wait_until(lambda: reader.get("key") == NEW)
 
 
+def test_remove_all_outlives_a_diskless_sidecar_that_has_not_saved_its_state(start_sidecar, open_mooncake, monkeypatch):
+    async def save_nothing(*_):
+        pass
+
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.storage.Storage._write_state", save_nothing)
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.service._FLUSH_SECONDS", 0.01)
+    sidecar = start_sidecar()
+    store = open_mooncake(sidecar)
+    store.put("key", OLD)
+    assert store.remove_all(force=True) == 1
+    store.close()
+    [floor] = sidecar.node.order.floors
+    sidecar.stop()
+    assert not (sidecar.path / "order.state").exists()
+    sidecar.start()
+    wait_until(lambda: list(sidecar.node.order.floors) == [floor])
+
+
+@pytest.mark.parametrize("num_values", [3, 300])
+def test_call_after_a_remove_all_finds_its_blocks_free(start_sidecar, open_mooncake, monkeypatch, num_values):
+    monkeypatch.setattr("kvferry.kvstore.daemon.cache.sweeper._BATCH_SECONDS", 3600.0)
+    store = open_mooncake(start_sidecar(store_bytes="4MiB"))
+    keys = [f"key-{number}" for number in range(num_values)]
+    assert store.put_batch(keys, [b"value"] * num_values) == 0
+    assert store.remove_all(force=True) == num_values
+    assert {store.remove(key, force=True) for key in keys} == {-704}
+    assert store.remove_all(force=True) == 0
+
+
 def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, open_mooncake, monkeypatch):
     here = join("a")
     frozen = join("b")
