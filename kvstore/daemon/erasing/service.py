@@ -283,7 +283,7 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
 
     # Call the disk tier at least once, even with no keys to delete, because that call is what reveals a failed drive.
     for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):
-        dead = []
+        dead: list[BlockKey] = []
         async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
             dead += filter(is_dead_on_disk, keys)
         num_removed = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
 from kvferry.errors import KvferryError
@@ -64,9 +65,9 @@ class IncomingTransfers:
 
         Raises the transfer's error if it fails. Safe to cancel.
         """
-        store = self.get_store()
+        poll = partial(self.get_store().adopt, grant, epoch)
         try:
-            blocks = store.adopt(grant, epoch) or await self.wait_for(grant, lambda: store.adopt(grant, epoch))
+            blocks: tuple[BlockId, ...] = poll() or await self.wait_for(grant, poll)
         except KvferryError as error:
             self.on_end(error)
             raise
