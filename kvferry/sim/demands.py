@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache, partial
 
-from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.instances import SGLANG, VLLM
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
 from kvferry.sim.config import Dispatch
@@ -20,11 +20,16 @@ _HIT_WEIGHT = 4.0
 _MEDIA_BYTES = 4096  # The most that the router counts for an image.
 
 
+def name_engine(dispatch: Dispatch) -> str:
+    """Return the scheduler's name for the engine that uses this protocol."""
+    return SGLANG if dispatch is Dispatch.SGLANG else VLLM
+
+
 class Demands:
     """The lookups of one router. With ``is_exact``, KV events replace its history for prompts without media."""
 
     def __init__(self, cluster: Cluster, routing: Routing, history: RoutingHistory | None) -> None:
-        self.is_exact = routing.has_kv_events and routing.dispatch is not Dispatch.SGLANG
+        self.is_exact = routing.has_kv_events
         self._cluster = cluster
         self._spec = cluster.spec
         self._routing = routing
@@ -45,7 +50,8 @@ class Demands:
         stored = {}
         cached = {}
         is_sglang = self._routing.dispatch is Dispatch.SGLANG
-        is_tokenized = self._history and (has_events or stores) and not is_sglang and not request.media
+        needs_handoff = is_sglang and (self._spec.num_prefills > 0 or self._spec.num_pooled > 0)
+        is_tokenized = self._history and (has_events or stores) and not request.media
         for name, engine in self._cluster.engines.items() if is_tokenized and request.keys else ():
             if has_events:
                 cached[name] = engine.cache.match(request.keys) / length
@@ -57,8 +63,8 @@ class Demands:
             request.adapter or MODEL,
             hit_ratios={name: ratio for name, ratio in hits.items() if ratio},
             hit_weight=_HIT_WEIGHT,
-            engine=VLLM,
-            needs_handoff=(is_sglang and self._spec.num_prefills > 0) or self._routing.policy == JOINT_REMOTE,
+            engine=name_engine(self._routing.dispatch),
+            needs_handoff=needs_handoff or self._routing.policy == JOINT_REMOTE,
             prompt_tokens=length if is_tokenized else 0,
             prompt_bytes=_count_prompt_bytes(request),
             stored_ratios=stored,

@@ -17,7 +17,7 @@ from simpy import Environment, Event, Interrupt, Process
 
 from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.backends.vllm.overlap import Overlap
-from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
+from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import MAX_LOOKUP_AGE_SECONDS
@@ -31,7 +31,7 @@ from kvferry.sim.admission import Gate
 from kvferry.sim.balancer import LEAST_REQUESTS, Balancer
 from kvferry.sim.clients import Clients
 from kvferry.sim.config import Admission, Dispatch
-from kvferry.sim.demands import MODEL, Demands
+from kvferry.sim.demands import MODEL, Demands, name_engine
 from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Gap, Job
 from kvferry.sim.model.spec import CANARY, ClusterSpec, Request
@@ -41,6 +41,7 @@ from kvferry.sim.referee import Referee
 from kvferry.sim.reports import Reporter
 from kvferry.sim.results import Outcome
 from kvferry.sim.routing import Routing
+from kvferry.types import Role
 
 __all__ = ["Routing", "Simulation"]
 
@@ -79,6 +80,10 @@ class Simulation:
     def scheduler(self) -> Scheduler:
         """That of the first router. Plain balancers have none."""
         return self._routers[0].scheduler
+
+    @property
+    def num_moves(self) -> int:
+        return sum(each.mover.num_moves for each in self._routers)
 
     @property
     def gaps(self) -> list[Gap]:
@@ -140,7 +145,7 @@ class _Router:
         policy = policy or create_policy(
             routing.policy, self._spec.engine, replace(routing.objectives, tpot=routing.tpot_objective)
         )
-        self.scheduler = Scheduler(_register(self._spec), policy)
+        self.scheduler = Scheduler(_register(self._spec, routing.dispatch), policy)
         self._history = None if routing.policy == "load" else RoutingHistory()
         self._demands = Demands(cluster, routing, self._history)
         self._overlap = Overlap()
@@ -194,7 +199,8 @@ class _Router:
         has_warm_peer = any(each.batch.worked_at > -math.inf for each in self.scheduler.registry.records.values())
         if self._routing.has_canaries and has_warm_peer:
             yield self._env.all_of([self.cluster.decode(name, CANARY, None).finished for name in self._spec.late_instances])
-        _set_ready(self.scheduler.registry, _describe_instances(self._spec, self._adapters), self._env.now)
+        instances = _describe_instances(self._spec, self._routing.dispatch, self._adapters)
+        _set_ready(self.scheduler.registry, instances, self._env.now)
         self._count_decodes()
 
     def _count_decodes(self) -> None:
@@ -207,6 +213,8 @@ class _Router:
             engine = reporter.engine
             name = engine.name
             report = reporter.report(has_worked=engine.num_steps != self._num_steps.get(name, 0))
+            if self._routing.dispatch is Dispatch.SGLANG:  # It only counts the requests in its queue.
+                report = report._replace(adapters=(), waiting_adapters=(), waiting_attempts=())
             self._num_steps[name] = engine.num_steps
             self._usage[name] = report.usage
             if record := self.scheduler.registry.records.get(name):
@@ -323,10 +331,10 @@ def _count_outputs(job: Job, flight: Flight) -> int:
     return round(request.num_samples * (1 + num_steps) * flight.tokens_per_event)
 
 
-def _register(spec: ClusterSpec) -> Registry:
+def _register(spec: ClusterSpec, dispatch: Dispatch = Dispatch.VLLM) -> Registry:
     """Return a registry with the instances that are there from the start."""
     registry = Registry()
-    _set_ready(registry, [each for each in _describe_instances(spec) if each.name not in spec.late_instances], 0)
+    _set_ready(registry, [each for each in _describe_instances(spec, dispatch) if each.name not in spec.late_instances], 0)
     return registry
 
 
@@ -336,11 +344,12 @@ def _set_ready(registry: Registry, instances: Sequence[Instance], now: float) ->
         registry.record_probe(status.pair, None, now)
 
 
-def _describe_instances(spec: ClusterSpec, adapters: Sequence[str] = ()) -> list[Instance]:
+def _describe_instances(spec: ClusterSpec, dispatch: Dispatch, adapters: Sequence[str] = ()) -> list[Instance]:
     racks = spec.assign_racks()
     domains = spec.assign_domains()
-    kv_format = KvFormat(engine=VLLM)
-    return [
-        Instance(name, role, (MODEL, *adapters), kv_format, standalone=True, rack=racks[name], nvlink_domain=domains[name])
-        for name, role in spec.roles.items()
-    ]
+    models = (MODEL, *adapters)
+    instances = []
+    for name, role in spec.roles.items():
+        kv_format = KvFormat(engine=name_engine(dispatch), is_local=dispatch is Dispatch.SGLANG and role is Role.BOTH)
+        instances.append(Instance(name, role, models, kv_format, standalone=True, rack=racks[name], nvlink_domain=domains[name]))
+    return instances

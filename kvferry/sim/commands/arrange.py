@@ -11,7 +11,7 @@ from kvferry.sim.arrangements import CHUNK_SIZES, Arrangement, Kind, Split, find
 from kvferry.sim.assumptions import list_assumptions
 from kvferry.sim.balancer import LEAST_REQUESTS
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
-from kvferry.sim.config import Dispatch, PlanConfig
+from kvferry.sim.config import PlanConfig
 from kvferry.sim.estimate import estimate_prefill_engine, find_known_error, resolve_shape
 from kvferry.sim.inputs import build_cluster, build_routing, set_prefill_engine
 from kvferry.sim.model.spec import ClusterSpec
@@ -110,10 +110,10 @@ def _search(
 def _list_starts(
     config: PlanConfig, spec: ClusterSpec, traffic: Traffic, num_instances: int, splits: Sequence[Split]
 ) -> Iterator[Arrangement]:
-    """Yield the likely best arrangement of each kind. The pool and the balancer get no tuning, and SGLang has no pool."""
+    """Yield the likely best arrangement of each kind. The pool and the balancer get no tuning."""
     engine = spec.engine
     plain = Arrangement(kind=Kind.POOL, num_instances=num_instances, max_batched_tokens=config.max_num_batched_tokens)
-    if num_instances > 1 and config.dispatch is not Dispatch.SGLANG:
+    if num_instances > 1:
         yield replace(plain, has_objective=config.tpot_objective != PlanConfig().tpot_objective)
     if splits:
         num_prefill_gpus = num_instances * config.gpus_per_instance * traffic.cost.prefill / traffic.cost.total

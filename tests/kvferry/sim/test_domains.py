@@ -40,7 +40,7 @@ def simulate(num_gpus, **changes):
 def test_placement_keeps_handoffs_within_a_domain(num_gpus, monkeypatch):
     share, ttft = simulate(num_gpus)
     describe = router._describe_instances
-    monkeypatch.setattr(router, "_describe_instances", lambda spec: describe(replace(spec, domain_size=0)))
+    monkeypatch.setattr(router, "_describe_instances", lambda spec, *rest: describe(replace(spec, domain_size=0), *rest))
     blind_share, blind_ttft = simulate(num_gpus)
     assert blind_share < 0.75 < 0.9 < share
     assert ttft < blind_ttft

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 from collections import Counter
+from functools import partial
 
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The router iterates over sets of names, and a replay must repeat their order.
@@ -30,22 +31,23 @@ def main():
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="the number of worker processes")
     parser.add_argument("--plant", choices=[*PLANTED, "each"], help="plant this bug, and fail unless a seed finds it")
+    parser.add_argument("--plain", type=float, default=0.4, help="the share of SGLang's seeds that have plain servers")
     options = parser.parse_args()
     if options.seed is not None and options.plant == "each":
         parser.error("--seed replays only one planted bug")
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
     gc.disable()
     if options.seed is not None:
-        return _replay(options.seed, options.plant)
+        return _replay(options.seed, options)
     if options.plant:
         names = PLANTED if options.plant == "each" else [options.plant]
-        results = [_find_planted(name, seeds, options.jobs) for name in names]
+        results = [_find_planted(name, seeds, options) for name in names]
         return 0 if all(results) else 1
-    return _run_all(seeds, options.jobs)
+    return _run_all(seeds, options)
 
 
-def _run(seed):
-    world = World(draw_plan(seed)).run()
+def _run(plain_share, seed):
+    world = World(draw_plan(seed, plain_share)).run()
     first_by_kind = {}
     for violation in world.violations:
         first_by_kind.setdefault(violation.partition(":")[0], violation)
@@ -56,19 +58,19 @@ def _start_workers(num_jobs):
     return multiprocessing.get_context("fork").Pool(num_jobs, maxtasksperchild=_SEEDS_PER_WORKER)
 
 
-def _replay(seed, bug):
-    if bug:
-        plant(bug)
-    plan = draw_plan(seed)
+def _replay(seed, options):
+    if options.plant:
+        plant(options.plant)
+    plan = draw_plan(seed, options.plain)
     world = World(plan, is_traced=True).run()
     print(plan, *plan.models, *world.trace, sep="\n")
     return 1 if world.violations else 0
 
 
-def _find_planted(name, seeds, num_jobs):
+def _find_planted(name, seeds, options):
     ordered = sorted(seeds, key=lambda seed: get_load(seed) != LIKELY_LOADS[name])
-    with plant(name), _start_workers(num_jobs) as workers:
-        for seed, violations, _ in workers.imap(_run, ordered):
+    with plant(name), _start_workers(options.jobs) as workers:
+        for seed, violations, _ in workers.imap(partial(_run, options.plain), ordered):
             for violation in violations:
                 if re.match(PLANTED[name].symptom, violation):
                     print(f"seed {seed} finds {name}: {violation}", flush=True)
@@ -77,11 +79,11 @@ def _find_planted(name, seeds, num_jobs):
     return False
 
 
-def _run_all(seeds, num_jobs):
+def _run_all(seeds, options):
     num_broken = 0
     totals = Counter()
-    with _start_workers(num_jobs) as workers:
-        for seed, violations, counts in workers.imap(_run, seeds):
+    with _start_workers(options.jobs) as workers:
+        for seed, violations, counts in workers.imap(partial(_run, options.plain), seeds):
             totals += counts
             num_broken += bool(violations)
             for violation in violations:

@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import Counter
 from dataclasses import replace
+from itertools import product
 
 from tests.sim.load import oracle
 from tests.sim.load.instance import count_sequences
@@ -73,9 +74,14 @@ def _has_room(world, model, num_samples):
     num_slots = _count_usable_slots(model)
     if len(world.routers) > 1:  # Each learns late of the slots that the others free.
         num_slots -= num_slots // 16
-    can_prefill = any(not each.jobs for each in world.list_known(model, "prefill"))
-    can_decode = any(count_sequences(each.jobs) + num_samples <= num_slots for each in world.list_known(model, "decode"))
-    return can_prefill and can_decode
+    prefills = [each for each in world.list_known(model, "prefill") if not each.jobs]
+    decodes = [each for each in world.list_known(model, "decode") if count_sequences(each.jobs) + num_samples <= num_slots]
+    return any(_can_pair(world, prefill, decode) for prefill, decode in product(prefills, decodes))
+
+
+def _can_pair(world, prefill, decode):
+    """An SGLang server of role both serves only alone."""
+    return world.plan.engine == "vllm" or prefill is decode or "both" not in (prefill.pod.role, decode.pod.role)
 
 
 def _check_outcome(world, request):

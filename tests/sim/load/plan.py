@@ -86,7 +86,8 @@ def get_load(seed):
     return _CYCLE[seed % len(_CYCLE)]
 
 
-def draw_plan(seed):
+def draw_plan(seed, plain_share):
+    """Return the plan of a seed. That share of SGLang's seeds has plain servers."""
     rng = Random(seed)
     engine = rng.choice(("vllm", "vllm", "sglang"))
     plan = Plan(
@@ -119,9 +120,10 @@ def draw_plan(seed):
         plan.max_inflight_bytes = 16 << 20  # That is about 290 requests.
     plan.reports_steps = plan.announces_batches and Random(f"steps {seed}").random() < 0.8
     rng = Random(f"pool {seed}")
-    if rng.random() < 0.4 and engine == "vllm":  # An SGLang instance has one role.
+    if rng.random() < (0.4 if engine == "vllm" else plain_share):
+        add_pool = _pool_pods if engine == "vllm" else _add_plain_servers
         for model in plan.models:
-            _pool_pods(rng, model)
+            add_pool(rng, model)
     rng = Random(f"samples {seed}")
     if rng.random() < 0.25:
         _add_samples(rng, busy)
@@ -132,6 +134,14 @@ def _pool_pods(rng, model):
     """Give both roles to all pods of a model, or to all but the first."""
     num_fixed = rng.choice((0, 0, 0, 1))
     model.pods[num_fixed:] = [replace(each, role="both") for each in model.pods[num_fixed:]]
+
+
+def _add_plain_servers(rng, model):
+    """Replace a model's pods by SGLang servers of role both, or add such a server beside each decode instance."""
+    if rng.random() < 0.7:
+        model.pods = [replace(each, role="both") for each in model.pods]
+    else:
+        model.pods += [replace(each, role="both") for each in model.pods if each.role == "decode"]
 
 
 def _add_samples(rng, model):

@@ -1,4 +1,7 @@
-"""SGLang's schedulers, bootstrap rooms and load reports. A prefill starts only once its decode instance has allocated pages."""
+"""SGLang's schedulers, bootstrap rooms and load reports. A prefill starts only once its decode instance has allocated pages.
+
+An instance of role both is a plain server, which has no ``--disaggregation-mode`` and cannot hand off.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,12 @@ class SglangInstance(Instance):
         call.respond(200, {"choices": [{"text": f"the answer of {self.model.name}", "finish_reason": "length"}]})
 
     def _accept(self, job):
+        if self.pod.role == "both":
+            self.world.totals["requests on plain servers"] += 1
+            if "bootstrap_room" in job.call.body:
+                self.world.report(f"plain hand-off: {self.name} gets a part of {job.request.name}")
+            insort(self.waiting, job)
+            return
         handoff = self.world.handoffs[str(job.call.body["bootstrap_room"])]
         job.handoff = handoff
         if self.pod.role == "decode":
@@ -40,8 +49,8 @@ class SglangInstance(Instance):
             self._schedule()
 
     def _schedule(self):
-        if self.pod.role == "prefill":
-            if self.waiting and not self.computing:
+        if self.pod.role != "decode":
+            if self.waiting and not self.computing and self._num_decoding < self.model.max_batch:
                 self._start_prefill(self.waiting.pop(0))
             return
         max_batch = self.model.max_batch
@@ -80,10 +89,11 @@ class SglangInstance(Instance):
             return {"loads": [self._describe_load()]}
         if path != "/server_info":
             return None
+        is_plain = self.pod.role == "both"
         return {
-            "disaggregation_mode": self.pod.role,
+            "disaggregation_mode": "null" if is_plain else self.pod.role,
             "disaggregation_bootstrap_port": 1,
-            "disaggregation_transfer_backend": "kvferry",
+            "disaggregation_transfer_backend": "mooncake" if is_plain else "kvferry",
             "disable_radix_cache": self.pod.role == "decode",
             "enable_priority_scheduling": self.model.has_priorities,
             "schedule_low_priority_values_first": False,
@@ -96,11 +106,11 @@ class SglangInstance(Instance):
         return {
             "dp_rank": 0,
             "timestamp": self.world.now(),
-            "num_running_reqs": len(self.running) if self.pod.role == "decode" else 0,
+            "num_running_reqs": 0 if self.pod.role == "prefill" else len(self.running),
             "num_waiting_reqs": len(self.jobs) - len(self.running),
             "num_used_tokens": self._count_used_tokens(),
             "max_total_num_tokens": CAPACITY_TOKENS,
-            "total_prefill_uncached_tokens": self._measure_progress() if self.pod.role == "prefill" else 0,
-            "disaggregation": {"decode_transfer_queue_reqs": len(self.loading)},
+            "total_prefill_uncached_tokens": 0 if self.pod.role == "decode" else self._measure_progress(),
+            "disaggregation": None if self.pod.role == "both" else {"decode_transfer_queue_reqs": len(self.loading)},
             "max_running_requests": self.model.max_batch,
         }

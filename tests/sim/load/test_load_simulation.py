@@ -19,6 +19,7 @@ _COUNTS = (
     "disconnects",
     "requests in outages",
     "requests in pools",
+    "requests on plain servers",
     "requests with samples",
     "requests on added instances",
 )
@@ -49,7 +50,7 @@ def test_keep_alive_does_not_replace_the_503_of_a_model_without_pods():
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_load_simulation_finds_an_injected_bug(name):
-    assert f"finds {name}" in simulate("--first=0", "--seeds=200", f"--plant={name}")
+    assert f"finds {name}" in simulate("--first=0", "--seeds=200", f"--plant={name}", "--plain=0")
 
 
 @pytest.mark.extended
@@ -82,7 +83,7 @@ def test_end_of_a_prefill_admits_the_next_request_without_waiting_for_a_poll():
     ],
 )
 def test_estimates_are_not_misled_by(seed):
-    assert "VIOLATION" not in simulate(f"--seed={seed}")
+    assert "VIOLATION" not in simulate(f"--seed={seed}", "--plain=0")  # Plain servers would replace two of these scenarios.
 
 
 def test_recall_discards_no_response_that_several_routers_sent_at_once():

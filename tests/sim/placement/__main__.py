@@ -20,9 +20,10 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
 
 from kvferry.sim.balancer import LEAST_REQUESTS
 from tests.sim.placement.compare import DEFAULT_POLICY, MAX_RUNS, Comparison, compare
-from tests.sim.placement.draw import TRAITS, draw_scenario
+from tests.sim.placement.draw import TRAITS, add_plain_servers, draw_scenario
 from tests.sim.placement.named import NAMED
 from tests.sim.placement.report import print_comparison, print_summary
+from tests.sim.placement.scenario import Scenario
 
 
 def main() -> int:
@@ -50,6 +51,7 @@ def _parse_options() -> argparse.Namespace:
     add("--seed", type=int, nargs="+", default=[], help="describe and replay these seeds")
     add("--named", choices=[*NAMED, "each"], nargs="+", default=[], help="describe and run these scenarios")
     add("--without", choices=TRAITS, nargs="+", default=[], help="turn off these traits, to find the cause of a loss")
+    add("--plain", type=float, default=0.2, help="the share of the seeds whose instances are plain SGLang servers")
     add("--policy", default=DEFAULT_POLICY, help="the pool's placement policy")
     add("--control", dest="policy", action="store_const", const=LEAST_REQUESTS, help="compare the balancer with itself")
     add("--max-runs", type=int, default=MAX_RUNS, help="how often the pool may run where noise leaves a loss in doubt")
@@ -62,9 +64,13 @@ def _parse_options() -> argparse.Namespace:
     return options
 
 
+def _draw(options: argparse.Namespace, seed: int) -> Scenario:
+    return add_plain_servers(draw_scenario(seed, options.without), options.plain)
+
+
 def _replay(options: argparse.Namespace) -> Iterator[Comparison]:
     names = NAMED if "each" in options.named else options.named
-    scenarios = [draw_scenario(seed, options.without) for seed in options.seed]
+    scenarios = [_draw(options, seed) for seed in options.seed]
     scenarios += [NAMED[name]() for name in names]
     for scenario in scenarios:
         print(scenario.describe(), flush=True)
@@ -86,7 +92,7 @@ def _compare_all(options: argparse.Namespace) -> Iterator[Comparison]:
 
 def _compare_seed(options: argparse.Namespace, seed: int) -> Comparison:
     try:
-        return compare(draw_scenario(seed, options.without), options.policy, options.max_runs)
+        return compare(_draw(options, seed), options.policy, options.max_runs)
     except Exception as error:
         error.add_note(f"Replay this with `make sim-placement SEED={seed}`.")
         raise

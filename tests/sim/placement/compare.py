@@ -14,7 +14,7 @@ from random import Random
 from statistics import fmean, stdev
 
 from kvferry.sim.balancer import LEAST_REQUESTS
-from kvferry.sim.config import Admission
+from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives, Outcome
 from kvferry.sim.router import Routing, Simulation
@@ -44,7 +44,7 @@ class Result:
         makespan: The sum, over the phases that are not quiet, of the time from the first arrival to the last token.
         local: The share of the requests without a hand-off.
         num_tokens: The output tokens of each instance's decode steps, warm-up included. A speculative step counts once.
-        violations: Requests that did not end, and memory that was not freed.
+        violations: Requests that did not end, memory that was not freed, and hand-offs that cannot happen.
     """
 
     makespan: float
@@ -139,7 +139,7 @@ def build_simulation(scenario: Scenario, policy: str = DEFAULT_POLICY, seed: int
     routing = Routing(
         policy, scenario.objectives, admission=Admission.QUEUE, seed=seed, num_routers=scenario.num_routers, has_objective=False
     )
-    return Simulation(scenario.cluster, replace(routing, has_canaries=has_canaries))
+    return Simulation(scenario.cluster, replace(routing, dispatch=scenario.dispatch, has_canaries=has_canaries))
 
 
 def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result:
@@ -158,6 +158,9 @@ def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result
         if phase.load not in (WARM_UP, QUIET):
             makespan += max(each.request.seconds + each.latency for each in served) - phase.start
     engines = simulation.cluster.engines.values()
+    violations = [f"{each.name} still holds KV or a slot" for each in engines if each.num_used_tokens or each.num_running]
+    if scenario.dispatch is Dispatch.SGLANG and (simulation.num_moves or not all(each.is_local for each in outcomes.values())):
+        violations.append("KV was handed off between plain servers")
     return Result(
         makespan=makespan,
         latency=fmean(each.latency for each in measured),
@@ -169,7 +172,7 @@ def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result
         num_preemptions=sum(each.num_preemptions for each in engines),
         num_tokens=[sum(gap.num_tokens for gap in each.gaps) for each in engines],
         idling=find_idling(simulation.cluster, list(outcomes.values())),
-        violations=[f"{each.name} still holds KV or a slot" for each in engines if each.num_used_tokens or each.num_running],
+        violations=violations,
     )
 
 

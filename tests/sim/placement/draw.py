@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
+from kvferry.sim.config import Dispatch
 from kvferry.sim.model.spec import ClusterSpec, Slowdown
 from tests.sim.placement.applications import Application
 from tests.sim.placement.engines import draw_engine
@@ -63,6 +64,14 @@ def draw_scenario(seed: int, without: Collection[str] = ()) -> Scenario:
     traits += sorted({phase.load for phase, _ in loaded})
     phases = [phase for phase, _ in spans]
     return Scenario(str(seed), deployment, cluster, phases, objectives, num_routers if "routers" in traits else 1, tuple(traits))
+
+
+def add_plain_servers(scenario: Scenario, share: float) -> Scenario:
+    """Return the scenario. For that share of the seeds, its instances are plain SGLang servers, which cannot hand off."""
+    if Random(f"plain servers {scenario.name}").random() >= share:
+        return scenario
+    cluster = replace(scenario.cluster, cold_starts=())  # SGLang runs its first step before it reports that it is ready.
+    return replace(scenario, cluster=cluster, traits=(*scenario.traits, "plain"), dispatch=Dispatch.SGLANG)
 
 
 def _draw_applications(rng: Random, cluster: ClusterSpec, traits: Collection[str]) -> list[Application]:

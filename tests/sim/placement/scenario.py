@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
+from kvferry.sim.config import Dispatch
 from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
 from kvferry.sim.results import Objectives
 
@@ -43,6 +44,7 @@ class Scenario:
     objectives: Objectives
     num_routers: int = 1
     traits: tuple[str, ...] = ()
+    dispatch: Dispatch = Dispatch.VLLM
 
     @property
     def requests(self) -> list[Request]:

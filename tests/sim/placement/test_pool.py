@@ -6,7 +6,7 @@ import pytest
 
 from kvferry.sim.model.spec import Slowdown
 from tests.sim.placement.compare import LOSS, build_simulation, compare, measure
-from tests.sim.placement.draw import draw_scenario
+from tests.sim.placement.draw import add_plain_servers, draw_scenario
 from tests.sim.placement.named import NAMED
 
 
@@ -18,6 +18,14 @@ def test_pool_keeps_up_with_the_balancer_on_ordinary_work(name):
     assert comparison.latency >= LOSS
     assert comparison.throughput >= LOSS
     assert comparison.idling is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_plain_servers_have_the_balancers_throughput_without_handoffs(seed):
+    comparison = compare(add_plain_servers(draw_scenario(seed), 1), max_runs=2)
+    assert not comparison.violations
+    assert comparison.throughput >= LOSS
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
 
 from tests.sim.many import new_seeds
 from tests.sim.rollout.fatal_plans import add_crashes
+from tests.sim.rollout.plain_servers import add_plain_servers
 from tests.sim.rollout.plan import draw_plan
 from tests.sim.rollout.planted import PLANTED, plant
 from tests.sim.rollout.stalled_links import add_stalled_link
@@ -29,6 +30,7 @@ def main():
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
     parser.add_argument("--trainers", type=float, default=0.25, help="the share of the seeds that have a trainer")
+    parser.add_argument("--plain", type=float, default=0.3, help="the share of SGLang's seeds that have plain servers")
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
     if options.plant:
@@ -36,20 +38,20 @@ def main():
     gc.disable()
     gc.freeze()
     if options.seed is not None:
-        return _replay(_draw(options.seed, options.trainers))
+        return _replay(_draw(options.seed, options))
     if options.plant:
-        return _find_planted(seeds, options.trainers, PLANTED[options.plant].symptom)
-    return _run_all(seeds, options.trainers)
+        return _find_planted(seeds, options, PLANTED[options.plant].symptom)
+    return _run_all(seeds, options)
 
 
-def _draw(seed, trainer_share):
-    plan = draw_plan(seed)
-    return add_trainer(plan, trainer_share) or add_crashes(add_stalled_link(plan))
+def _draw(seed, options):
+    plan = add_plain_servers(draw_plan(seed), options.plain)
+    return add_trainer(plan, options.trainers) or add_crashes(add_stalled_link(plan))
 
 
-def _run(seed, trainer_share):
+def _run(seed, options):
     gc.collect()  # Only between runs, so that no finalizer of one runs in another.
-    return World(_draw(seed, trainer_share)).run()
+    return World(_draw(seed, options)).run()
 
 
 def _replay(plan):
@@ -59,9 +61,9 @@ def _replay(plan):
     return 1 if world.violations else 0
 
 
-def _find_planted(seeds, trainer_share, symptom):
+def _find_planted(seeds, options, symptom):
     for seed in seeds:
-        for violation in _run(seed, trainer_share).violations:
+        for violation in _run(seed, options).violations:
             if re.match(symptom, violation):
                 print(f"seed {seed} finds the planted bug: {violation}")
                 return 1
@@ -69,11 +71,11 @@ def _find_planted(seeds, trainer_share, symptom):
     return 0
 
 
-def _run_all(seeds, trainer_share):
+def _run_all(seeds, options):
     num_broken = 0
     totals = Counter()
     for seed in seeds:
-        world = _run(seed, trainer_share)
+        world = _run(seed, options)
         totals += world.totals
         if world.violations:
             num_broken += 1

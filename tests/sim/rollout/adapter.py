@@ -27,7 +27,7 @@ class Adapter:
         self.jobs = {}  # By stream.
 
     def start(self, middleware):
-        return {Feature.RESUME, self._server.feature}
+        return {Feature.RESUME, *self._server.features}
 
     def list_conditions(self):
         return [Feature.LEAVING] if self._server.is_leaving else []
@@ -83,7 +83,7 @@ class ProvingAdapter(Adapter):
             self._adopt(stream, job, earlier)
         if not job.image:
             stream.prompt_tokens = job.prompt
-        check = (SglangCheck if self._server.feature is Feature.OFFERS else VllmCheck)(self._instance, job, earlier)
+        check = (SglangCheck if self._instance.kind == "sglang" else VllmCheck)(self._instance, job, earlier)
         job.computation = earlier
         job.check_arrival = lambda: _refuse_if(stream, check.arrive() or check_room(self._instance, stream, job))
         job.check_step = partial(_check_step, stream, check, self._resolve(job))

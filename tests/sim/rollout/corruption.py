@@ -229,8 +229,8 @@ class _Engine:
         if "logprobs" in body:
             await respond(send, 200, b"data: %b\n\n" % encode({"choices": [{"logprobs": {"token_logprobs": [own]}}]}))
             return
-        logprobs = [[own]]
-        if self._instance.decodes:
+        logprobs = [[own]] * body["sampling_params"]["max_new_tokens"] if self._instance.is_plain else [[own]]
+        if self._instance.decodes and not self._instance.is_plain:
             prefill = self._world.find_host(body["bootstrap_host"])
             sender = self._corruption.engines[prefill]
             if prefill.is_dead or sender.salt != self.salt:

@@ -89,7 +89,8 @@ def _draw_node_loss(plan, rng):
 def _draw_fleet(plan, rng):
     """Draw a fleet that can lose any two instances. After losing one, it has an instance of each role for every router."""
     size = rng.choice((3, 4))
-    roles = "b" if plan.engine == "vllm" and rng.random() < 0.4 else "pd"
+    is_pool = rng.random() < 0.4 if plan.engine == "vllm" else plan.has_pool
+    roles = "b" if is_pool else "pd"
     slots = [f"{role}{number}" for role in roles for number in range(size)]
     streams = [build_stream(number, rng.uniform(2.5, 3.5), rng.randint(25, 45)) for number in range(rng.randint(5, 9))]
     requests = [replace(each, streams=rng.random() < 0.8) for each in streams]

@@ -27,6 +27,7 @@ class Instance:
     """The instance that fills ``slot`` until it exits.
 
     Attributes:
+        is_plain: It is an SGLang without ``--disaggregation-mode``, which neither sends nor receives KV.
         weights_name: What the engine knows its weights as. ``settings.weights`` is what they are.
         announced_weights: What routers can learn of them.
         control: Its pauses and updates, if the run has a trainer.
@@ -45,7 +46,9 @@ class Instance:
         self.host = slot if world.plan.keeps_urls else self.name
         self.url = f"http://{self.host}"
         self.role = _ROLES[slot[0]]
+        self.kind = world.plan.engine
         self.decodes = self.role.decodes
+        self.is_plain = self.kind == "sglang" and self.role is Role.BOTH
         self.settings = settings
         self.has_plugin = settings.release != "0.3"
         self.has_proof = HAS_PROOF and settings.release == "current"
@@ -106,7 +109,7 @@ class Instance:
         return self.weights_name.removeprefix(CHECKPOINT_PREFIX) == self.settings.weights
 
     def announce(self):
-        kind = self._world.plan.engine
+        kind = self.kind
         # SGLang's fingerprint does not follow updates. Routers read its weight version instead.
         revision = self.announced_weights if kind == "vllm" else ""
         if self.control and not revision.startswith(CHECKPOINT_PREFIX):

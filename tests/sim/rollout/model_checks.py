@@ -41,8 +41,10 @@ class SglangCheck:
     def step(self):
         if not self._has_kv:
             self._has_kv = True
-            kv = self._job.received[0]
-            self._tracker.note_kv(describe_for_sglang(kv.weights_name), is_moved=kv.holder.decodes)
+            if kv := self._job.received.get(0):
+                self._tracker.note_kv(describe_for_sglang(kv.weights_name), is_moved=kv.holder.decodes)
+            else:
+                self._tracker.note_kv(describe_for_sglang(self._instance.weights_name), is_moved=False)
         self._tracker.check_step(describe_for_sglang(self._instance.weights_name))
         return self._tracker.report
 

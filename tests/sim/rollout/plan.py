@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, NamedTuple
 
-_FIRST_REQUEST_AT = 1.5
+FIRST_REQUEST_AT = 1.5
 # The values that an instance's setting can have besides the fleet's. A context of 24 tokens is too short for some prompts.
 _HARMFUL = {
     "weights": ("B",),
@@ -203,11 +203,11 @@ def _add_pool(plan, rng):
         at = rng.uniform(0, 5) if trigger == "duty" else 0.0
         successor = rng.choice([*slots.values()])[1]
         events.append(Event(at, action, subject, rng.choice((3, 8, 30)), successor, (trigger, rng.choice((0, 0, 1)))))
-    requests = (*plan.requests, *_draw_shifting_mix(plan.requests, rng))
+    requests = (*plan.requests, *draw_shifting_mix(plan.requests, rng))
     if rng.random() < 0.4:  # The source of a move turns out to have no KV to hand off.
         events.append(Event(0.0, "lose_sidecar", "source", 0.5, Settings(), ("query", rng.choice((0, 1)))))
     if rng.random() < 0.7:
-        events.append(Event(_FIRST_REQUEST_AT + rng.uniform(2, 7), "slow_down", "busy", 8, Settings()))
+        events.append(Event(FIRST_REQUEST_AT + rng.uniform(2, 7), "slow_down", "busy", 8, Settings()))
     favors_handoffs = rng.random() < 0.7
     # Instances without proofs would accept other defaults, as ``_add_legacy`` explains.
     all_settings = [settings for _, settings in slots.values()] + [each.successor for each in events]
@@ -219,12 +219,12 @@ def _add_pool(plan, rng):
     return replace(plan, slots=slots, requests=requests, events=tuple(events), step_seconds=0.15, favors_handoffs=favors_handoffs)
 
 
-def _draw_shifting_mix(models, rng):
+def draw_shifting_mix(models, rng):
     """Return long outputs, then many long prompts with short ones, and maybe long ones again."""
 
     def copy(name, at, **changes):
         model = rng.choice(models)
-        return replace(model, name=name, at=_FIRST_REQUEST_AT + at, cuts=(), pause_seconds=0.0, **changes)
+        return replace(model, name=name, at=FIRST_REQUEST_AT + at, cuts=(), pause_seconds=0.0, **changes)
 
     requests = [copy(f"l{number}", rng.uniform(0, 1), max_tokens=rng.randint(105, 125)) for number in range(rng.randint(3, 4))]
     for number in range(24):
@@ -238,7 +238,7 @@ def _draw_shifting_mix(models, rng):
 
 def _crowd(plan, rng):
     """Fill one decode instance through three routers, and stop it once others have started that have room for only a few."""
-    copies = [replace(rng.choice(plan.requests), name=f"c{number}", at=_FIRST_REQUEST_AT) for number in range(6)]
+    copies = [replace(rng.choice(plan.requests), name=f"c{number}", at=FIRST_REQUEST_AT) for number in range(6)]
     slots = dict(plan.slots)
     for name, (_, settings) in plan.slots.items():
         if name.startswith("d") and name != "d0":
@@ -369,7 +369,7 @@ class _Drawing:
             delay = 3.0 * number
         return Request(
             name=f"r{number}",
-            at=_FIRST_REQUEST_AT + delay,
+            at=FIRST_REQUEST_AT + delay,
             text=" ".join(map(str, words)),
             max_tokens=None if self._has("defaults") else max_tokens,
             temperature=None if self._has("defaults") else 0.8,

@@ -14,6 +14,7 @@ from tests.sim.store.planted import Planted
 
 PLANTED = {}
 NEED_TRAINER = set()
+NEED_PLAIN_SERVERS = set()
 _MODEL_CHECKS = "workers.vllm.resume.model_check.find_model_difference workers.sglang.request.tracker.find_model_difference"
 
 
@@ -33,11 +34,13 @@ def patch(target, replacement):
     return mock.patch.object(owner, attribute, lambda *arguments, **named: replacement(original, *arguments, **named))
 
 
-def _replaces(target, symptom, *, needs_trainer=False):
+def _replaces(target, symptom, *, needs_trainer=False, needs_plain_servers=False):
     def register(replacement):
         PLANTED[replacement.__name__] = Planted(target, replacement, symptom)
         if needs_trainer:
             NEED_TRAINER.add(replacement.__name__)
+        if needs_plain_servers:
+            NEED_PLAIN_SERVERS.add(replacement.__name__)
         return replacement
 
     return register
@@ -175,6 +178,11 @@ def failed_optional_move_drops_its_source(original, moves, error):
     if moves._position.move.is_optional:
         moves._tasks.cancel_held()
     return original(moves, error)
+
+
+@_replaces("router.backends.proxy.monitor._is_local", "plain hand-off", needs_plain_servers=True)
+def plain_servers_are_paired(*_):
+    return False
 
 
 @_replaces("workers.withdrawal.state.compute_salt", "corrupt KV")

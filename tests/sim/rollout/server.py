@@ -20,7 +20,7 @@ CHAT_PATH = "/v1/chat/completions"
 class Server(ABC):
     """One API server of ``instance``. ``app`` is its entry point."""
 
-    feature = None
+    features = ()
     responds_at_once = False  # A stream's status does not wait for its first result.
 
     def __init__(self, world, instance):

@@ -16,7 +16,9 @@ _EXIT_POLL_SECONDS = 5.0
 
 
 class SglangServer(Server):
-    feature = Feature.OFFERS
+    @property
+    def features(self):
+        return () if self._instance.is_plain else (Feature.OFFERS,)
 
     async def shut_down_as_released(self):
         """Wait until a poll finds no request, and then for the offers."""
@@ -30,6 +32,8 @@ class SglangServer(Server):
 
     async def make_offer(self, stream, job):
         instance = self._instance
+        if instance.is_plain:
+            return None
         await self._scheduler.wait_for_step()
         if job not in self._scheduler.jobs or job.is_aborted or not (job.has_run and job.list_unfinished()):
             return None
@@ -68,9 +72,9 @@ class SglangServer(Server):
         if path != "/server_info":
             return 404, b""
         return 200, {
-            "disaggregation_mode": "decode" if instance.decodes else "prefill",
+            "disaggregation_mode": "null" if instance.is_plain else instance.role.value,
             "disaggregation_bootstrap_port": 1,
-            "disaggregation_transfer_backend": "kvferry",
+            "disaggregation_transfer_backend": "mooncake" if instance.is_plain else "kvferry",
             "page_size": instance.settings.block_size,
             "served_model_name": "m",
             "dp_size": instance.settings.num_ranks,
@@ -112,6 +116,9 @@ class SglangServer(Server):
 
     async def _receive_kv(self, job):
         stream = CURRENT.get()
+        if self._instance.is_plain:
+            await self._compute_alone(job, stream)
+            return
         kv = await (self._take_offer(job, stream.offer) if stream and stream.offer else self._take_room(job))
         if not await self._world.link.carry(kv.holder, self._instance, job):
             raise _fail_transfer("the link is stalled")
@@ -123,9 +130,17 @@ class SglangServer(Server):
             raise _fail_transfer("the instances have different token IDs")
         job.received[0] = kv
 
+    async def _compute_alone(self, job, stream):
+        if "bootstrap_room" in job.connection.body or (stream and stream.offer):
+            self._world.report(f"plain hand-off: {self._instance.name} is to receive the KV of {job.connection.history.name}")
+        self._world.totals["resumed on plain servers" if any(job.outputs) else "requests on plain servers"] += 1
+        await self._scheduler.compute_prompt(job)
+
     async def _take_room(self, job):
         room = job.connection.body["bootstrap_room"]
         holder = self._world.find_host(job.connection.body["bootstrap_host"])
+        if holder.is_plain:
+            self._world.report(f"plain hand-off: {holder.name} is to send the KV of {job.connection.history.name}")
         deadline = self._world.now() + _TRANSFER_SECONDS
         while room not in holder.scheduler.kept or holder.is_stalled or holder.is_dead:
             if holder.is_dead or room in holder.scheduler.declined or self._world.now() > deadline:

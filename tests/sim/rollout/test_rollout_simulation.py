@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.rollout.planted import NEED_TRAINER, PLANTED
+from tests.sim.rollout.planted import NEED_PLAIN_SERVERS, NEED_TRAINER, PLANTED
 
 pytestmark = pytest.mark.slow
 
 
-def simulate(*arguments, has_trainers=False):
+def simulate(*arguments, has_trainers=False, has_plain_servers=False):
     """Run the simulation in its own process, because it fixes the hash seed."""
-    command = [sys.executable, "-m", "tests.sim.rollout", f"--trainers={has_trainers:d}", *arguments]
+    shares = f"--trainers={has_trainers:d}", f"--plain={has_plain_servers:d}"
+    command = [sys.executable, "-m", "tests.sim.rollout", *shares, *arguments]
     return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
 
 
@@ -27,7 +28,7 @@ def check_counts(output, min_counts):
 @pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.extended)])
 def test_rollout_invariants_hold_in_random_scenarios(first):
     done = simulate(f"--first={first}", "--seeds=100")
-    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n ARGS=--trainers=0`:\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, f"replay a seed with ARGS='--trainers=0 --plain=0':\n{done.stdout}{done.stderr}"
     min_counts = dict.fromkeys(("moved", "stayed", "resumed", "router stops", "directory losses", "runs with mirrored load"), 10)
     min_counts |= {"checked for KV": 5, "optional moves": 5, "hand-offs within a pool": 100}
     min_counts |= {"changes of duty": 4, "stalled transfers": 3}
@@ -39,7 +40,7 @@ def test_rollout_invariants_hold_in_random_scenarios(first):
 @pytest.mark.parametrize(("first", "num_seeds"), [(0, 30), pytest.param(100, 100, marks=pytest.mark.extended)])
 def test_rollout_invariants_hold_while_a_trainer_updates_the_fleet(first, num_seeds):
     done = simulate(f"--first={first}", f"--seeds={num_seeds}", has_trainers=True)
-    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n ARGS=--trainers=1`:\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, f"replay a seed with ARGS='--trainers=1 --plain=0':\n{done.stdout}{done.stderr}"
     min_counts = {"successful calls": 25, "failed calls": 5, "calls that lose their router": 2}
     min_counts |= {"refused loads": 5, "loads that break an engine": 2, "responses that name several weights": 2}
     min_counts |= {"runs in which the trainer calls the engines": 5, "complete answers": 200}
@@ -79,6 +80,13 @@ def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
     assert done.returncode == 0, done.stdout
 
 
+def test_rollout_invariants_hold_on_plain_servers():
+    """In seed 131, a stream without a trail fails over."""
+    done = simulate("--first=120", "--seeds=20", has_plain_servers=True)
+    assert done.returncode == 0, f"replay a seed with ARGS='--trainers=0 --plain=1':\n{done.stdout}{done.stderr}"
+    check_counts(done.stdout, {"requests on plain servers": 30, "resumed on plain servers": 5})
+
+
 @pytest.mark.parametrize(
     "seed",
     [
@@ -95,7 +103,8 @@ def test_rollout_invariants_hold_in_rarely_generated_updates(seed):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_rollout_simulation_finds_an_injected_bug(name):
-    done = simulate("--first=0", "--seeds=200", f"--plant={name}", has_trainers=name in NEED_TRAINER)
+    needs = {"has_trainers": name in NEED_TRAINER, "has_plain_servers": name in NEED_PLAIN_SERVERS}
+    done = simulate("--first=0", "--seeds=200", f"--plant={name}", **needs)
     assert "finds the planted bug" in done.stdout
 
 

@@ -48,7 +48,8 @@ def _check_retry(world, history):
         return None
     # SGLang needs a matching pair, and a router has three attempts to find one whose differences are not announced.
     has_differences = len({(each.weights_name, each.settings.template) for each in world.instances}) > 1
-    if history.is_invalid or (world.plan.engine == "sglang" and has_differences):
+    needs_pairs = world.plan.engine == "sglang" and not all(each.is_plain for each in world.instances)
+    if history.is_invalid or (needs_pairs and has_differences):
         return None
     able = [each for each in world.instances if _is_settled(each, request.at) and each.knows_weights]
     able = [each for each in able if each.settings.adapter == "x" or not request.uses_adapter]
@@ -71,7 +72,8 @@ def _check_failover(world, history):
 def _find_decode(world, able):
     """Return a decode instance that can serve a request with only these instances, or None."""
     for target in able:
-        has_prefill = world.plan.engine == "vllm" or any(not each.decodes and _can_pair(each, target) for each in able)
+        is_standalone = world.plan.engine == "vllm" or target.is_plain
+        has_prefill = is_standalone or any(not each.decodes and _can_pair(each, target) for each in able)
         if target.decodes and has_prefill:
             return target
     return None
@@ -91,6 +93,8 @@ async def _expect_move(world, history, owner):
     successor = next((each for each in history.list_owners() if each.took_over_at > owner.took_over_at), None)
     if targets and (owner.is_open or owner.has_failed):
         world.report(f"no move: {targets[0].name} could have taken {history.name} from {source.name}")
+    elif successor and successor.instance in targets and (source.is_plain or successor.instance.is_plain):
+        world.totals["checked moves of plain servers"] += 1
     elif successor and successor.instance in targets:
         has_kv = all(kv and kv.holder is source and kv.was_cached for kv in successor.job.received.values())
         world.totals["checked for KV"] += 1
@@ -120,9 +124,20 @@ def _can_take(world, target, history, owner):
         return False
     if target.announced_weights != owner.instance.announced_weights:  # A router does not pause a stream for such a try.
         return False
-    if world.plan.engine == "sglang" and target.settings.block_size != owner.instance.settings.block_size:
+    if not _can_get_kv(world, target, history, owner):
         return False
     return not history.request.image or _has_same_prompt(target, history, owner)  # A prompt with media cannot be adopted.
+
+
+def _can_get_kv(world, target, history, owner):
+    """An SGLang decode instance computes no prompt. Its KV comes from the source, unless that is a plain server."""
+    if world.plan.engine == "vllm" or target.is_plain:
+        return True
+    if not owner.instance.is_plain:
+        return target.settings.block_size == owner.instance.settings.block_size
+    prefills = [each for each in world.instances if not each.decodes and _is_settled(each, owner.instance.left_at)]
+    able = [each for each in prefills if _can_continue(each, history, owner) and _has_same_prompt(each, history, owner)]
+    return any(_can_pair(each, target) and each.weights_name == target.weights_name for each in able)
 
 
 def _can_continue(instance, history, owner):

@@ -17,7 +17,7 @@ _SETTLED_SECONDS = 1.5
 
 
 class VllmServer(Server):
-    feature = Feature.SAMPLES
+    features = (Feature.SAMPLES,)
     responds_at_once = True
 
     def __init__(self, world, instance):
