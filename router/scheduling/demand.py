@@ -44,7 +44,8 @@ class Demand:
         is_adapter: ``model`` is an adapter, which needs one of an engine's adapter slots.
         num_media: The images, videos and sounds in its prompt.
         num_waiting: The requests that stayed in the routers' queues when it was admitted.
-        too_short: The instances whose context is probably too short for it. They are the last resort.
+        too_short: The instances whose context is probably too short for it, or that lack a medium which it names only by its ID.
+            They are the last resort.
         find_evictions: Returns the hit ratio that is left in each engine which has evicted some of it since the lookup.
         stored_bytes_per_token: The size of its KV in the stores, or 0 if that is unknown.
         max_backlog: The seconds of prefill that an instance should have queued at most, while requests wait in routers.

@@ -24,6 +24,7 @@ from kvferry.router.backends.proxy.contexts import is_overflow
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, EndDetector, ends_generation, split_opening
 from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.http.session import is_unsent
+from kvferry.router.backends.proxy.media_references import is_media_miss
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.openings import has_token
 from kvferry.router.backends.proxy.recording import Recorder
@@ -135,6 +136,8 @@ class ProxyAttempt(ABC, Generic[M]):
         elif refusal and isinstance(error, InvalidRequestError | EngineError) and not self._run.progress.has_output:
             if is_overflow(refusal[0]) and isinstance(error, InvalidRequestError) and request.seek_longer_context(instance.name):
                 return RefusedError("the instance's context is too short for the request", where=Where(peer=instance.name))
+            if is_media_miss(refusal[0]) and isinstance(error, InvalidRequestError) and request.seek_media(instance.name):
+                return RefusedError("the instance lacks a medium that the request names", where=Where(peer=instance.name))
             request.refusal, request.status, request.headers = refusal
         return error
 

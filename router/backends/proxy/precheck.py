@@ -22,6 +22,7 @@ from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS
+from kvferry.router.backends.proxy.media_references import is_media_miss
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.prefixes.renderers import Renderer, TokenizeRenderer
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
@@ -178,6 +179,8 @@ class Precheck:
                 return None
             error = await response.read()
         if self._is_sglang and _SGLANG_ACCEPTS in error:
+            return None
+        if is_media_miss(error):  # Another instance may have it.
             return None
         return _Refusal(error, response.status, filter_headers(response.headers))
 

@@ -17,6 +17,7 @@ from kvferry.router.backends.proxy.contexts import find_too_short
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.recording import TextRecording
 from kvferry.router.backends.proxy.marks import Mark
+from kvferry.router.backends.proxy.media_references import MediaSearch
 from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
@@ -147,6 +148,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._conversation: Conversation | None = None
         self._prompt_size: tuple[int, int] | None = None
         self._has_overflowed = False
+        self._media = MediaSearch()
         self.run.permit.priority = self._read_priority()
         if call.method == "POST" and only is None:
             self.run.suspicion.subject = ProxySubject(self)
@@ -164,8 +166,27 @@ class ProxyRequest(ABC, Generic[B]):
         demand = await self._find_demand()
         too_short = find_too_short(self._backend, demand, has_overflowed=self._has_overflowed)
         if too_short and (self._has_overflowed or self._has_one_prompt()):
-            return replace(demand, too_short=too_short)
+            demand = replace(demand, too_short=too_short)
+        if self._media.is_restricted:
+            lacking = self._media.find_lacking(self._backend.history, self._list_ready(side=0), self._list_ready(side=1))
+            demand = replace(demand, too_short=demand.too_short | lacking)
         return demand
+
+    def seek_media(self, name: str) -> bool:
+        """Note that an instance lacks a medium that the request only names, and return whether another one may have it."""
+        return self.call.owner is None and self._media.note_miss(name, self._list_ready(side=1))
+
+    def _list_ready(self, side: int) -> list[str]:
+        return self._backend.registry.list_ready(self._model, self._backend.engine, side)
+
+    def _record_media(self, pair: Pair) -> None:
+        """Let all routers know which instances receive the media that have an ID."""
+        backend = self._backend
+        keys = [(key, 1.0) for key in self._media.ids.sent]
+        if backend.history:
+            backend.history.record(keys, pair.key)
+        if backend.scheduler.outbox is not None:
+            backend.scheduler.outbox.add_route(keys, pair.key, {}, backend.clock.now())
 
     def seek_longer_context(self, name: str) -> bool:
         """Note that an instance has refused the request for its length, and return whether another one may accept it."""
@@ -196,6 +217,8 @@ class ProxyRequest(ABC, Generic[B]):
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
+        if self._media.ids.sent:
+            self._record_media(pair)
         self.refusal = None
         if not self.is_resumed:
             self.prefill_usage = None
@@ -275,6 +298,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._prefixes = keys.prefixes
         self._conversation = keys.conversation
         self._prompt_size = keys.size
+        self._media.ids = keys.media_ids
 
     def _add_homes(self, demand: Demand, *, is_looked_up: bool = False) -> Demand:
         """Expect a conversation on its home instances if neither a lookup nor the history shows its last turn.

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 
 # Quotes inside JSON strings are escaped, so the text of a message cannot match.
 _MEDIUM = re.compile(rb'"type":"(?:input_)?(?:image|video|audio)')
+MEDIA_LINK = re.compile(
+    rb'"(?:(?:image|video|audio|file)_url":|(?:(?:image|video|audio)_url|source)":\{[^{}]{0,200}?"url":)"(?!data:)[^"]*'
+)
 # The previous turn is found if this one adds fewer messages. On the Responses API, each tool call adds two.
 _NUM_LAST_MESSAGES = 32
 
@@ -48,6 +51,16 @@ def weigh_ratios(ratios: Sequence[float], text: bytes, num_prompt_bytes: int) ->
     positions.append(len(text))
     found = np.interp(np.multiply(ratios, len(text)), positions, weights)
     return [float(each) for each in found / max(num_prompt_bytes, weights[-1])]
+
+
+def add_links(ratios: Sequence[float], links: Sequence[float], num_prompt_bytes: int) -> list[float]:
+    """Count each linked medium like an inline one. ``links`` has the fractions of the prompt from which a prefix includes them.
+
+    By their bytes alone, two requests for different images would seem to share nearly all of their tokens.
+    """
+    num_included = np.searchsorted(links, ratios, side="right")
+    weights = np.multiply(ratios, num_prompt_bytes) + MEDIA_BYTES * num_included
+    return [float(each) for each in weights / (num_prompt_bytes + MEDIA_BYTES * len(links))]
 
 
 def hash_messages(scope: Hashable, prompt: Prompt) -> list[tuple[int, float]]:

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from kvferry.common.protocol.trails import MOVE_HEADROOM
+from kvferry.router.backends.proxy.media_references import names_media
+from kvferry.router.backends.proxy.prefixes.media import MEDIA_LINK
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.payloads.bodies import is_set, write
 from kvferry.router.payloads.raw import Raw
 from kvferry.router.request.run import Run
 
-# Quotes inside JSON strings are escaped, so the text of a message cannot match.
-_MEDIA_URL = re.compile(
-    rb'"(?:(?:image|video|audio|file)_url":|(?:(?:image|video|audio)_url|source)":\{[^{}]{0,200}?"url":)"(?!data:)'
-)
-
 
 def has_media_url(body: Mapping[str, Any]) -> bool:
-    """Return whether an engine must download a part of the prompt. By now, the URL may have expired or have other content."""
+    """Return whether an engine must download a part of the prompt, or find it in its own cache.
+
+    By now, the URL may have expired or have other content, and another instance may never have seen the medium.
+    """
     parts = (body.get("messages"), body.get("input"))
     try:
-        return any(_MEDIA_URL.search(each.text if type(each) is Raw else write(each)) for each in parts)
+        has_link = any(MEDIA_LINK.search(each.text if type(each) is Raw else write(each)) for each in parts)
+        return has_link or names_media(body)
     except ValueError:  # The request has just ended and released its buffer.
         return False
 
