@@ -1,4 +1,4 @@
-"""A passing NaN in a real prefill instance with a store harms no later request, and costs nobody else's cache."""
+"""A passing NaN in a real prefill instance or plain server with a store harms no later request, and costs nobody else's cache."""
 
 import random
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.fakes import verify
 from tests.sglang.support.checks import flush, generate_all, read_tokens
-from tests.sglang.support.servers import wait_until
+from tests.sglang.support.servers import Servers, wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -22,12 +22,20 @@ def count_cached(server, prompt):
     return server.generate(prompt).json()["meta_info"]["cached_tokens"]
 
 
-def test_nans_cost_only_their_own_prompt(servers):
+@pytest.fixture
+def servers(tmp_path, model):
+    with Servers(tmp_path, model) as running:
+        yield running
+
+
+@pytest.mark.parametrize(("mode", "fault"), [("prefill", "NaN on prefill"), ("both", "NaN on null")], ids=["roles", "pool"])
+def test_nans_cost_only_their_own_prompt(servers, mode, fault):
     router = servers.start_router("router", f"--admin-key={verify.ADMIN_KEY}")
     options = {"router": router, "overlaps": True, **servers.audit_options}
-    prefill = servers.start_instance("prefill", "prefill", f"--chunked-prefill-size={CHUNK}", has_store=True, **options)
-    decode = servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", **options)
-    for server in (prefill, decode, router):
+    prefill = servers.start_instance("prefill", mode, f"--chunked-prefill-size={CHUNK}", has_store=True, **options)
+    if mode == "prefill":
+        servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", **options).wait()
+    for server in (prefill, router):
         server.wait()
     system = draw("system", CHUNK)
     bystander = [*system, *draw("bystander", 40)]
@@ -37,7 +45,7 @@ def test_nans_cost_only_their_own_prompt(servers):
     for name, length in (("last chunk", 60), ("earlier chunk", CHUNK + 60)):
         prompts = [[*system, MARK, *draw(name, length), 10 + number, 7] for number in range(4)]
         expected = [read_tokens(router.generate(each, cache_salt="reference")) for each in prompts]
-        with servers.planting(when="NaN on prefill", token=MARK, is_passing=True):
+        with servers.planting(when=fault, token=MARK, is_passing=True):
             assert read_tokens(router.generate(prompts[0])) != expected[0]
         assert generate_all(router, prompts) == expected
         assert count_cached(router, prompts[1]) >= len(prompts[1]) - 16
@@ -51,7 +59,7 @@ def test_nans_cost_only_their_own_prompt(servers):
     assert [read_tokens(router.generate(each)) for each in prompts] == expected
     wait_until(lambda: "did=evict " in prefill.sidecar.log.read_text(), "the bad pages have left the store", 20)
 
-    with servers.planting(when="NaN on prefill", token=MARK):
+    with servers.planting(when=fault, token=MARK):
         for length in (8, CHUNK + 8):
             router.generate([*system, 4, *[MARK] * length])
     assert count_cached(router, [*system, 5, 6]) == len(system)

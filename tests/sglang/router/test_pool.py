@@ -6,9 +6,11 @@ import random
 import pytest
 
 from tests.fakes.locating import LOCATE_PATH, build_lookup, count_engine_blocks
-from tests.fakes.verify import ADMIN_KEY, call, check_passes, count_stored, select
+from tests.fakes.verify import ADMIN_KEY, call, check_passes, count_stored, find_faults, select
 from tests.sglang.support.checks import PROMPTS, assert_idle, generate_all, read_tokens, rooms
+from tests.sglang.support.models import build_eagle_flags
 from tests.sglang.support.servers import PAGE_SIZE, Servers, http, list_urls, wait_for_instances, wait_until
+from tests.support.tiny_models import tiny_gemma3, tiny_qwen3_5
 
 
 def draw_prompt(name, num_tokens):
@@ -100,3 +102,32 @@ def test_data_parallel_server_with_its_own_sidecar_serves_beside_fixed_roles(ref
             wait_until(lambda prompt=prompt: count_mirrored(router, prompt) == 4, "the router has the prefix", 30)
             details = router.generate([*prompt, 1], 1).json()["meta_info"]
             assert (details["dp_rank"], details["cached_tokens"]) == (rank, len(prompt))
+
+
+def test_verify_locates_a_flipped_bit_in_kv_from_the_store(pool):
+    with pool.servers.planting(when="loaded", kind="bit", layer=1, block=2):
+        faults = find_faults(pool.router.url, "memory")
+    assert {place[1:] for place in faults} == {(0, "layer 1", 2, "store")}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["recurrent states", "windows on two ranks", "drafter", "two stages"])
+def test_verify_passes_on_other_kinds_of_server(kind, tmp_path, model):
+    flags = ["--chunked-prefill-size=64"]
+    options = {"overlaps": True}
+    if kind == "recurrent states":
+        model = tiny_qwen3_5(tmp_path / "model")
+        flags.append("--disable-radix-cache")  # On a CPU, SGLang caches such prefixes only with one token per page.
+        options["SGLANG_MAMBA_CONV_DTYPE"] = "float32"
+    elif kind == "windows on two ranks":
+        model = tiny_gemma3(tmp_path / "model")
+        options["tp_size"] = 2
+    elif kind == "drafter":
+        flags += build_eagle_flags(tmp_path)
+        options = {}
+    else:
+        options = {"pp_size": 2}
+    with Servers(tmp_path, model) as servers:
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        wait_for_instances(router, servers.start_instance("s", "both", *flags, router=router, **options, **servers.audit_options))
+        check_passes(router.url, ("load", "failover"), select("load", "failover"))
