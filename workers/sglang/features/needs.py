@@ -100,6 +100,7 @@ POOL = list_names(
         "managers.schedule_batch:ScheduleBatch.": "chunked_req decoding_reqs forward_mode reqs",
         "mem_cache.": "hicache_storage:HiCacheStorageConfig.extra_config kv.alloc.chain:ChainAllocator.get_kvcache",
         "model_executor.forward_batch_info:": "ForwardMode.is_extend",
+        "speculative.base_spec_worker:": "BaseSpecWorker.primary_draft_kv_pool",
         "runtime_context:": "get_spec",
         "arg_groups.fields.spec:": "Spec.speculative_dflash_draft_kv_ring",
     },
@@ -120,7 +121,7 @@ PLAIN_RESUME = list_names(
     "to resume streams on a plain server",
     {
         SCHEDULER: "request_retirer",
-        REQUEST: "extend_batch_idx is_retracted request_discard update_finish_state",
+        REQUEST: "extend_batch_idx is_retracted request_discard return_logprob update_finish_state",
         RETIRER: "release(req,checkpoint)",
     },
 )

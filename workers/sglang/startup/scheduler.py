@@ -21,7 +21,7 @@ from kvferry.workers.sglang.handoff.decode import DecodeManager
 from kvferry.workers.sglang.handoff.prefill import PrefillManager
 from kvferry.workers.sglang.handoff.rank import IdleWaiter, Manager
 from kvferry.workers.sglang.identity.weights import get_identity, get_weights_name
-from kvferry.workers.sglang.sidecar.membership import Membership
+from kvferry.workers.sglang.startup.membership import Membership
 
 
 @dataclass(frozen=True, slots=True)
