@@ -107,11 +107,12 @@ async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mappi
         except OSError:
             nodes[0].refusals.add(Port.DATA, Refusal.INCOMPLETE)
             return
+        hello = frame if isinstance(frame, Hello | StartTls) else None
+        if hello and hello.target in services:
+            services[hello.target](sock, partial(nodes[0].refusals.add, Port.DATA))
+        else:
+            _deliver(sock, next((node for node in nodes if hello and _is_target(node, hello)), nodes[0]))
         stack.pop_all()
-    if isinstance(frame, Hello | StartTls) and frame.target in services:
-        services[frame.target](sock, partial(nodes[0].refusals.add, Port.DATA))
-        return
-    _deliver(sock, next((node for node in nodes if isinstance(frame, Hello | StartTls) and _is_target(node, frame)), nodes[0]))
 
 
 def _is_target(node: BasePool, hello: Hello | StartTls) -> bool:
@@ -124,10 +125,11 @@ def _is_target(node: BasePool, hello: Hello | StartTls) -> bool:
 
 
 def _deliver(sock: socket.socket, node: BasePool) -> None:
-    if (generation := node.state.generation_or_none) is None:
-        sock.close()
-    else:
-        generation.receiver.serve(sock)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(sock)
+        if (generation := node.state.generation_or_none) is not None:
+            generation.receiver.serve(sock)
+            stack.pop_all()
 
 
 async def _peek(sock: socket.socket, nbytes: int) -> bytes:
