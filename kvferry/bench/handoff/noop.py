@@ -22,6 +22,7 @@ from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs import adapters, connection, served
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import Gid, GidKind, Limits, LinkLayer, Port
+from kvferry.transfer.verbs.routes.search import RouteSearch
 from kvferry.types import Path as DataPath
 from kvferry.workers.device.pages import view_host_memory
 
@@ -52,6 +53,7 @@ class NoopProvider:
         port = partial(Port, "noop", 1, "noop", LinkLayer.ETHERNET, False, "ACTIVE", _MTU, 50.0, None, (_GID,), ())
         vars(memory)["allowed_ports"] = lambda policy, sample, settings: (port(settings),)
         vars(memory)["WATCHER"] = SimpleNamespace(follow=lambda *_: None)  # The port is not in sysfs.
+        setattr(RouteSearch, "advance", lambda _: None)  # noqa: B010 - the provider cannot run the test of a route
         vars(adapters)["Adapter"] = _Adapter
         vars(connection)["Queue"] = vars(served)["Queue"] = partial(_Queue, self)
 

@@ -16,6 +16,11 @@ from kvferry.common.terminal import create_console
 __all__ = ["show"]
 
 _FILE_WIDTH = 180
+_LEGEND = (
+    "Sequential starts at the request for finished KV, concurrent when requested KV becomes ready, tail when its last layer is "
+    "computed, and notify when that arrives. Raw is a bare transfer. Wake-ups are voluntary context switches. GIL is the CPU "
+    "time of a sidecar's Python threads outside the native core."
+)
 _NIXL_NOTE = (
     "nixl-tuned busy-polls on both ends from the request until its completion, and that CPU time is counted. nixl-paced sleeps "
     "1 ms between polls, and neither the CPU time nor the wake-ups of those sleeps are counted."
@@ -29,6 +34,7 @@ def show(rows: Sequence[Row], costs: Sequence[Cost], ratios: Sequence[Ratio]) ->
         if table.row_count:
             console.print(table)
     console.print(f"Ranks per side: {rows[0].ranks}. Sizes and CPU times cover all of them.")
+    console.print(_LEGEND)
     if any(not cost.sidecar_cpu_ms for cost in costs):
         console.print(_NIXL_NOTE)
     for failure in dict.fromkeys(f"{impl} over {row.path} failed: {why}" for row in rows for impl, why in row.errors.items()):
