@@ -36,6 +36,9 @@ copy_and_hash: Callable[[_Bytes, _Bytes, _Words, _Words, _Words, _Words], list[i
 # Limits how much later shared-memory links map of each region of a peer, and returns the previous limit. It is for tests.
 def set_max_mapped_bytes(nbytes: int, /) -> int: ...
 
+# While `window` is expected, a write to it waits instead of being refused. End that once it is open, or never will be.
+def expect_window(endpoint: Endpoint, window: int, is_expected: bool, /) -> None: ...
+
 # Lets peers that present `window` and `epoch` write the given byte ranges of `region`, repeated `num_copies` times at intervals
 # of `stride` bytes. The repetitions must not interleave.
 def open_strided_window(

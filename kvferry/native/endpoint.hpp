@@ -34,6 +34,7 @@ public:
     // See ByteSet::repeat for `stride` and `num_copies`.
     OpenResult open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths,
                            size_t count, uint64_t stride = 0, uint64_t num_copies = 1);
+    void expect_window(uint64_t window, bool is_expected) { context_->windows.expect(window, is_expected); }
     int close_window(uint64_t window) { return context_->windows.close(window); }
     bool is_window_held(uint64_t window) { return context_->windows.has_holders(window); }
 

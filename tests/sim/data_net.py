@@ -93,6 +93,7 @@ class DataPort:
         self.store: Store | None = None
         self.links: list[SimLink] = []
         self.requests: dict[tuple[GrantId, Epoch], RequestId] = {}
+        self.expected: set[int] = set()
         self._net = net
         self._windows: dict[int, _Window] = {}
         self._told = 0.0
@@ -102,6 +103,12 @@ class DataPort:
         """All connections end; nothing lands any more."""
         for link in list(self.links):
             link.close()
+
+    def expect_window(self, window: int, is_expected: bool) -> None:
+        if is_expected:
+            self.expected.add(window)
+        else:
+            self.expected.discard(window)
 
     def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
         allowed = np.zeros(len(self.memory), dtype=np.bool_)
@@ -351,6 +358,9 @@ class SimLink:
         if self._broken or (write.payload is None and write.given_up):
             return
         if self._is_apart() or (self._path is Path.TCP and write.payload is None):  # its sender may stand still
+            self._again(self.target.process, self._land, write)
+            return
+        if write.batch.scope and write.batch.scope.grant in self.target.expected:
             self._again(self.target.process, self._land, write)
             return
         status = self.target.refusal(write.batch)

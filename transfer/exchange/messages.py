@@ -462,8 +462,8 @@ class Fill(Message, frozen=True, tag=18):
         sources: The requests to send, each with the HOST:PORT of its prefill sidecar.
         receive: If set, the sidecar attaches a grant to the requests, which permits peers to write the destination blocks.
         num_bytes: If set, the number of bytes that the prefill ranks must send in total.
-        is_first: Whether the engine's other ranks send their own ``Fill`` for this prompt at the same time, so that the sidecar
-            can handle them together.
+        is_first: Whether the engine's other ranks send their own ``Fill`` for this prompt at the same time. Only a sidecar of
+            release 0.7 or earlier waits for them.
         reports_grant: Whether to tell the rank the grant's ID, in an :class:`Opened` message.
         path: RDMA means that peers write straight into the rank's GPU cache. NIXL means that the rank reads the KV itself, and
             needs no grant.

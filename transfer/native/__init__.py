@@ -37,6 +37,7 @@ __all__ = [
     "create_doorbell",
     "create_ring",
     "describe_implementation",
+    "expect_window",
     "open_block_window",
     "open_strided_window",
     "receive_now",
@@ -76,6 +77,7 @@ if TYPE_CHECKING:
         TcpControls,
         call_batched,
         copy_and_hash,
+        expect_window,
         open_block_window,
         open_strided_window,
         receive_now,
@@ -101,6 +103,7 @@ else:
     Polled = getattr(_chosen, "Polled", None)
     TcpControls = getattr(_chosen, "TcpControls", None)
     copy_and_hash = getattr(_chosen, "copy_and_hash", None)
+    expect_window = getattr(_chosen, "expect_window", None)
     open_block_window = getattr(_chosen, "open_block_window", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
     receive_now = getattr(_chosen, "receive_now", None)

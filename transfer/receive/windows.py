@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 import numpy as np
@@ -60,6 +62,13 @@ class WindowOpener:
             and native.open_block_window(windows, grant.grant, grant.epoch, self._region, grant.blocks, first, *self._planes)
         ):
             open_window(windows, self._region, layout, grant)
+
+
+def bind_expect_window(windows: Windows) -> Callable[[int, bool], None] | None:
+    """Return the function that makes the writes to a window wait until it is opened, or None without the native core."""
+    if native.expect_window is None or not isinstance(windows, native.Endpoint):
+        return None
+    return partial(native.expect_window, windows)
 
 
 def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> None:

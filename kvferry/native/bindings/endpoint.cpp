@@ -153,6 +153,8 @@ void bind_endpoint(nb::module_& m) {
             self.memories.clear();
         });
     m.def("set_max_mapped_bytes", [](uint64_t nbytes) { return PeerMapping::max_mapped_bytes.exchange(nbytes); });
+    m.def("expect_window",
+          [](PyEndpoint& self, uint64_t window, bool is_expected) { self.endpoint.expect_window(window, is_expected); });
     m.def("open_strided_window", &open_strided_window);
 }
 

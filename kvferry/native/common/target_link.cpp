@@ -174,6 +174,7 @@ Admission check_write(TargetLink& link, const Command& command, const Extent* ex
 }  // namespace
 
 Admission admit(TargetLink& link, const Command& command, const Extent* extents, size_t count) {
+    link.context->windows.wait_if_expected(command.window);
     Admission admission = check_write(link, command, extents, count);
     if (admission.status != Status::ok) link.context->refused.add(admission.status);
     return admission;

@@ -15,6 +15,8 @@ constexpr uint64_t kFewGranules = 1 << 16;
 constexpr uint64_t kGranulesPerExtent = 512;
 // So is a list of long extents, such as whole blocks, which would each set more bits than this on average.
 constexpr uint64_t kMaxBitsPerExtent = 128;
+// An expected window opens within microseconds. This only keeps an owner that hangs from holding a thread for ever.
+constexpr std::chrono::seconds kMaxExpectedWait{10};
 
 }  // namespace
 
@@ -139,6 +141,17 @@ int Windows::close(uint64_t id) {
     }
     windows_.erase(id);
     return 1;
+}
+
+void Windows::expect(uint64_t id, bool is_expected) {
+    std::lock_guard lock(mutex_);
+    if (is_expected) expected_.insert(id);
+    else if (expected_.erase(id)) expected_changed_.notify_all();
+}
+
+void Windows::wait_if_expected(uint64_t id) {
+    std::unique_lock lock(mutex_);
+    if (expected_.count(id)) expected_changed_.wait_for(lock, kMaxExpectedWait, [&] { return !expected_.count(id); });
 }
 
 Status Windows::admit(uint64_t id, uint32_t epoch, uint32_t region, const Extent* extents, size_t count,

@@ -3,9 +3,11 @@
 #pragma once
 #include <atomic>
 #include <cmath>
+#include <condition_variable>
 #include <memory>
 #include <mutex>
 #include <unordered_map>
+#include <unordered_set>
 #include <vector>
 
 #include "common/events.hpp"
@@ -75,6 +77,11 @@ public:
     // Closes a window. Returns 1 if it has quiesced, 0 if a quiet event will follow, and -1 if it was not open.
     int close(uint64_t id);
 
+    // Marks a window as expected, or ends that. Its owner has told a peer the ID, and is about to open it or to refuse to.
+    void expect(uint64_t id, bool is_expected);
+    // Blocks while the window is expected, so that a write which overtakes the owner is not refused. Hold no lock.
+    void wait_if_expected(uint64_t id);
+
     // Admits a write if all `dst` ranges are inside the open window. Pair each success with one end_write().
     Status admit(uint64_t id, uint32_t epoch, uint32_t region, const Extent* extents, size_t count,
                  std::shared_ptr<Window>& window);
@@ -94,6 +101,8 @@ private:
     EventQueue& events_;
     std::mutex mutex_;
     std::unordered_map<uint64_t, std::shared_ptr<Window>> windows_;
+    std::unordered_set<uint64_t> expected_;
+    std::condition_variable expected_changed_;
 };
 
 }  // namespace kvferry

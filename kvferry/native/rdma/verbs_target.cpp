@@ -217,6 +217,7 @@ void VerbsTarget::serve_deferred(Rail& rail) {
 
 // Answers a SCOPE command. Returns false instead if it would start a grant while too many memory windows are bound.
 bool VerbsTarget::try_scope(Rail& rail, const Command& command) {
+    link->context->windows.wait_if_expected(command.window);
     bool starts = rail.pool && link->context->windows.is_unused(command.window);
     if (starts && !rail.pool->admit(*num_bindings_ ? WindowPool::kMaxBoundForMore : WindowPool::kMaxBound)) return false;
     handle_scope(rail, command);

@@ -171,16 +171,16 @@ class GrantLedger:
     def create(
         self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
     ) -> tuple[Grant, list[GrantId]]:
-        """Create a grant, which lets a peer write KV to blocks that are already allocated to the request.
+        """Open a new grant. Return it and the result of :meth:`open`."""
+        grant = Grant(*self.numbers.next(), request, blocks, tokens, cached_tokens, every)
+        return grant, self.open(grant, deadline)
 
-        Return the new grant and a list of grant IDs. The caller must wake the tasks that await the outcome of the listed grants.
-        """
-        number, epoch = self.numbers.next()
-        grant = Grant(number, epoch, request, blocks, tokens, cached_tokens, every)
-        owner = decode_owner(request)
+    def open(self, grant: Grant, deadline: float) -> list[GrantId]:
+        """Let a peer write KV to blocks that are already allocated to the request. The result is that of :meth:`apply`."""
+        owner = decode_owner(grant.request)
         commands = self.grants.open(grant, owner, deadline)
         self.unadopted[owner] = grant
-        return grant, self.apply(commands)
+        return self.apply(commands)
 
     def enter_quarantine(self, owner: OwnerId, why: KvferryError, grant: GrantId | None = None) -> None:
         self.pool.quarantine(owner)

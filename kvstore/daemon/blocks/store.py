@@ -47,6 +47,7 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.grants import GrantState, GrantTable
 from kvferry.transfer.integrity.checksummer import Checks
 from kvferry.transfer.integrity.checksums import CHECKSUM_EVERY
+from kvferry.transfer.receive.windows import bind_expect_window
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Bytes, Regions
 from kvferry.types import (
@@ -94,6 +95,7 @@ class Store:
     Attributes:
         stored_layout: The layout of the blocks on disk and in object storage. Only its axis order can differ from ``layout``.
         quotas: The limits at the pool's full size. A store that stays smaller lowers those that are percentages.
+        expect_window: Makes the writes under a grant wait until it is opened, or ends that. Only the native core has it.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class Store:
         self.stored_layout = layout
         self.block_bytes = layout.block_bytes
         self.quotas = quotas
+        self.expect_window = bind_expect_window(windows)
         self.fingerprint = fingerprint
         self.weights = fingerprint.digest()
         self.has_only_values = fingerprint.model.startswith(VALUES_MODEL)
@@ -462,32 +465,37 @@ class Store:
         self._notify(done)
         return grant
 
-    def receive(self, request: Receive) -> Grant:
-        """Create and return a grant, which lets a peer write KV to blocks that the engine has allocated.
+    def draft(self, request: Receive) -> Grant:
+        """Return the grant that :meth:`receive` would open. It is not checked yet, and permits no write."""
+        every = self._get_checksum_interval(request.request)
+        with self._lock:
+            number, epoch = self._ledger.numbers.next()
+        return Grant(number, epoch, request.request, request.blocks, request.tokens, request.cached_tokens, every)
+
+    def receive(self, request: Receive, draft: Grant | None = None) -> Grant:
+        """Open and return a grant, which lets a peer write KV to blocks that the engine has allocated.
 
         Raises ProtocolError if the block IDs are invalid or the blocks are already in use.
         """
         require_whole_blocks(self.layout, request)
-        size = self.layout.block_tokens
-        blocks = request.blocks
-        cached = request.cached_tokens
+        grant = draft or self.draft(request)
         owner = decode_owner(request.request)
-        every = self._get_checksum_interval(request.request)
         with self._lock:
             now = self._clock.now()
             deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
             try:
-                self._pool.claim(owner, blocks[cached // size :], deadline, now)
+                self._pool.claim(owner, grant.blocks[grant.cached_tokens // self.layout.block_tokens :], deadline, now)
             except ProtocolError as error:
                 raise refuse_receive(request, f"{error.what}: {error.why}") from None
             try:
-                return self._ledger.create(request.request, blocks, request.tokens, cached, deadline, every)[0]
+                self._ledger.open(grant, deadline)
             # The request has a duplicate or out-of-range block ID. claim() has checked only the blocks to be written, and not
             # those of the cached prefix. This is invalid input and not a bug, so convert the InternalError.
             except InternalError:
                 self._pool.release(owner)
                 why = f"it names a block twice, or one outside the pool of {self.layout.blocks}"
                 raise refuse_receive(request, why) from None
+        return grant
 
     def conclude(self, grant: Grant) -> bool:
         """Hand a completed incoming transfer's blocks back to the engine that allocated them, and return True.

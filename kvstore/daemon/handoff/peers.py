@@ -10,7 +10,7 @@ import copy
 import logging
 import math
 import socket
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count
@@ -45,8 +45,6 @@ _CONNECT_SECONDS = 5.0
 # Requests go by gRPC meanwhile.
 _RELEASED_SECONDS = 60.0
 _IDLE_SECONDS = 600.0
-# How long a rank's first request waits for those of the engine's other ranks, so that one write carries them all.
-_GATHER_SECONDS = 0.002
 # How long a pull waits for a channel to open. An unreachable data port takes seconds to fail, and a pull does not need it.
 _OPENING_SECONDS = 0.1
 
@@ -85,7 +83,7 @@ class _Peer:
 class Peers:
     """Sends requests for KV to other sidecars, over one persistent connection (channel) for each.
 
-    Requests are queued, and :meth:`flush_with` sends them in batches. Event loop only.
+    Requests are queued, and :meth:`flush` sends them. Event loop only.
     """
 
     def __init__(self, channels: Channels, stalls: StallWatch | None = None) -> None:
@@ -96,8 +94,6 @@ class Peers:
         self._data_addresses: dict[str, str] = {}  # By control address. That of a stalled peer outlives its channel.
         self._unflushed: set[_Peer] = set()
         self._numbers = count(1)
-        self._cohorts = dict[Hashable, int]()  # Maps each request to the number of local ranks that have yet to ask for its KV.
-        self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def call_rpc(self, address: str, method: rpc.Rpc[Any, Any], request: object, seconds: float) -> Any:
@@ -157,23 +153,17 @@ class Peers:
         """Open the connection for hand-off requests to a peer ahead of use, or restart its idle timeout if it is open."""
         self._find_or_connect(address).used_at = self._loop.time()
 
-    def flush_with(self, cohorts: Collection[Hashable], size: int) -> None:
-        """Send the queued requests for KV once all ``size`` ranks of the engine have queued theirs, or after a short timeout.
+    def flush(self) -> None:
+        """Send the queued requests in one write for each peer.
 
-        Waiting lets one socket write carry all ranks' requests for a prompt. Each rank calls this after queueing, with the IDs of
-        its hand-offs in ``cohorts``. An ID of None sends the requests at once.
+        Waiting for an engine's other ranks would save writes, but keep the peer idle while this sidecar handles those ranks.
         """
-        is_due = size <= 1 or None in cohorts
-        if not is_due:
-            for cohort in cohorts:
-                if num_missing := self._cohorts.pop(cohort, size) - 1:
-                    self._cohorts[cohort] = num_missing
-                else:
-                    is_due = True
-        if is_due:
-            self._flush(not self._cohorts)
-        elif self._timer is None:
-            self._timer = self._loop.call_later(_GATHER_SECONDS, self._flush, True)
+        for peer in self._unflushed:
+            if peer.channel is not None and peer.outbox:
+                peer.channel.send(peer.outbox)
+                peer.outbox = []
+                peer.used_at = self._loop.time()
+        self._unflushed.clear()
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -204,25 +194,13 @@ class Peers:
         """Let a stalled peer free the KV that ``request`` asks for. This message is small, so it may still arrive."""
         self.call(address, replace(request, action=Action.DECLINE, path=DevicePath.STAGED, pieces=()), None, lambda _: None)
 
-    def _flush(self, ends_wait: bool) -> None:
-        if ends_wait and self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-            self._cohorts.clear()
-        for peer in self._unflushed:
-            if peer.channel is not None and peer.outbox:
-                peer.channel.send(peer.outbox)
-                peer.outbox = []
-                peer.used_at = self._loop.time()
-        self._unflushed.clear()
-
     def _cancel(self, peer: _Peer, number: int) -> None:
         if (cancel := peer.relayed.pop(number, None)) is not None:
             cancel()
         elif peer.calls.pop(number, None) is not None:
             peer.outbox.append(Cancel(number))
             self._unflushed.add(peer)
-            self._flush(False)
+            self.flush()
 
     def _receive(self, peer: _Peer, messages: Sequence[Answer | PullAnswer | Ping]) -> None:
         for message in messages:
@@ -293,7 +271,7 @@ class Peers:
         peer.watchdog = Watchdog(peer.channel, partial(self._is_needed, peer))
         peer.end_attempt()
         self._unflushed.add(peer)
-        self._flush(False)
+        self.flush()
         return True
 
     def _is_needed(self, peer: _Peer) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -56,7 +57,7 @@ class HandoffLog:
 class PoolPlane:
     """Starts incoming and outgoing KV transfers for the rank that is attached to ``pool``.
 
-    ``call`` sends a request for KV to a peer sidecar.
+    ``call`` queues a request for KV to a peer sidecar. Once the queued requests have been sent, call :meth:`open_grants`.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class PoolPlane:
         self._log = log
         self._session = pool.state.session
         self._generation = pool.state.generation
+        self._unopened = deque[Callable[[], None]]()
 
     def open_grant(
         self,
@@ -87,21 +89,20 @@ class PoolPlane:
         once = threading.Lock()
         store = device or self._generation.store
         target = device or pool
+        expect_window = None if on_device else self._generation.store.expect_window
         try:
             if not wanted.timeout_seconds >= 0:
                 raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")
             if on_device and device is None:
                 raise ProtocolError("the worker has not exported its device memory", where=WHERE)
-            grant = (device or pool.holds).receive(wanted)
+            grant = self._generation.store.draft(wanted) if expect_window else (device or pool.holds).receive(wanted)
         except KvferryError as refusal:
             on_end(refusal)
             return lambda: None
         is_open = True
         counted = self._generation.store.counted
-        if on_progress is not None:
-            counted.add(grant.grant)
 
-        def settle(*, has_progressed: bool = True) -> None:
+        def settle() -> None:
             nonlocal is_open
             error = None
             with once:
@@ -114,7 +115,7 @@ class PoolPlane:
                     error = failure
                 is_open = not has_ended
             if not has_ended:
-                if has_progressed and on_progress and (end_token := self._generation.store.find_usable_end(grant.grant)):
+                if on_progress and (end_token := self._generation.store.find_usable_end(grant.grant)):
                     on_progress(end_token)
                 return
             counted.discard(grant.grant)
@@ -122,11 +123,34 @@ class PoolPlane:
             on_end(error)
             pool.incoming.on_end(error)
 
+        def finish_opening() -> None:
+            if expect_window:
+                try:
+                    pool.holds.receive(wanted, grant)
+                except Exception as error:  # noqa: BLE001 - the rank waits for the outcome, whatever the failure
+                    on_end(_explain(error))
+                    return
+                finally:
+                    expect_window(grant.grant, False)
+            if on_progress is not None:
+                counted.add(grant.grant)
+            pool.incoming.watch(grant.grant, settle)
+            settle()  # KV may have arrived before the callback was registered.
+
+        def revoke() -> None:
+            self.open_grants()
+            store.revoke(grant.grant, grant.epoch, CancelledByCallerError("its load failed or was aborted"))
+
+        if expect_window:
+            expect_window(grant.grant, True)
+        self._unopened.append(finish_opening)
         on_open(Ticket(grant, target.address, target.endpoint, store.layout, store.fingerprint))
-        pool.incoming.watch(grant.grant, settle)
-        # Check the incoming transfer once now, because another thread may have ended it before the callback was registered.
-        settle(has_progressed=False)
-        return lambda: store.revoke(grant.grant, grant.epoch, CancelledByCallerError("its load failed or was aborted"))
+        return revoke
+
+    def open_grants(self) -> None:
+        """Open the grants whose tickets have been issued. Peers prepare their writes meanwhile, and an early write waits."""
+        while self._unopened:
+            self._unopened.popleft()()
 
     def start_push(self, order: StartPush, on_end: OnPushed, run: Run) -> _Push:
         push = _Push(self, order.ticket.grant, on_end, run)

@@ -17,7 +17,7 @@ from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Exposed, Fill, FromRank, Reply, Request, Timings
+from kvferry.transfer.exchange.messages import Exposed, FromRank, Reply, Request, Timings
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.types import decode_owner
@@ -32,8 +32,7 @@ _MAX_TEXT = 300
 class RankChannel:
     """Serves one engine rank's hand-off messages on ``sock``, until the socket closes or the rank detaches.
 
-    ``info`` describes the rank. ``count_siblings`` returns how many ranks of the same engine have such a connection.
-    ``forward_timings`` passes the results of the rank's trials on to other ranks.
+    ``info`` describes the rank. ``forward_timings`` passes the results of the rank's trials on to other ranks.
     """
 
     def __init__(
@@ -45,7 +44,6 @@ class RankChannel:
         max_staged: int,
         peers: Peers,
         log: HandoffLog,
-        count_siblings: Callable[[], int],
         ticker: Ticker | None = None,
         forward_timings: Callable[[Timings], None] = lambda _: None,
     ) -> None:
@@ -53,12 +51,10 @@ class RankChannel:
         self._forward_timings = forward_timings
         self._shares_timings = False
         self._marks = marks
-        self._info = info
         self._node = pool.address
         self._peers = peers
-        self._count_siblings = count_siblings
         store = pool.state.generation.store
-        plane = PoolPlane(pool, peers.call, log)
+        self._plane = plane = PoolPlane(pool, peers.call, log)
         ticket = Ticket(NO_GRANT, pool.address, pool.endpoint, store.layout, store.fingerprint)
         self.exchange = Exchange(pool.address, store.layout, max_staged, info.num_shards, plane, self, ticket, ticker)
         self._channel = channel = Channel(sock, FromRank, self._receive, self.close)
@@ -87,7 +83,7 @@ class RankChannel:
             self._pool.list_held_loads = tuple
             self._channel.close()
             self.exchange.decline_unfinished()
-            self._peers.flush_with({None}, 1)
+            self._peers.flush()
             error = PeerUnavailableError(f"the engine of {self._node} exited or detached", where=WHERE, hint="Retry.")
             self.exchange.close(error, self._marks.close)
 
@@ -109,12 +105,8 @@ class RankChannel:
 
     def _receive(self, messages: Sequence[FromRank]) -> None:
         events: list[FromRank] = []
-        cohorts = set()
         for message in messages:
-            if type(message) is Fill:
-                is_shared = message.is_first and message.sources
-                cohorts.add((self._info.dp_rank, message.sources[0][1].name) if is_shared else None)
-            elif type(message) is Exposed:
+            if type(message) is Exposed:
                 self._shares_timings = message.shares_timings
                 self.send_timings(Timings())
             elif type(message) is Timings:
@@ -122,5 +114,5 @@ class RankChannel:
                 continue
             events.append(message)
         self.exchange.receive(events)
-        if cohorts:
-            self._peers.flush_with(cohorts, self._count_siblings())
+        self._peers.flush()
+        self._plane.open_grants()

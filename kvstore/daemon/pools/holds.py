@@ -30,10 +30,10 @@ class Holds:
         self._new_deadline = asyncio.Event()
         self._next_sweep = -math.inf
 
-    def receive(self, request: Receive) -> Grant:
+    def receive(self, request: Receive, draft: Grant | None = None) -> Grant:
         """Allow a peer to write the blocks that the engine has allocated for ``request``, and return that grant. Thread-safe."""
         self._state.require_allocator(engine=True)
-        grant = self._state.generation.store.receive(request)
+        grant = self._state.generation.store.receive(request, draft)
         self._sweep_within(request.timeout_seconds)
         return grant
 

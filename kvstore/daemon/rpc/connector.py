@@ -219,11 +219,8 @@ class ConnectorService:
         rank = next((rank for rank in self._ranks.values() if rank.node is node and not rank.takes_offers), None)
         if rank is None:
             raise ProtocolError("the worker has not called OpenRank, or already has a channel")
-        count_siblings = partial(self._count_siblings, rank.info)
         forward = partial(self._forward_timings, rank)
-        rank.channel = RankChannel(
-            sock, marks, rank.info, node, max_staged, self._peers, self._log, count_siblings, self._ticker, forward
-        )
+        rank.channel = RankChannel(sock, marks, rank.info, node, max_staged, self._peers, self._log, self._ticker, forward)
 
     def list_ranks(self) -> list[LocalRank]:
         """Return the address, KV layout and transfer engines of each engine rank that is attached to this sidecar."""
@@ -267,12 +264,6 @@ class ConnectorService:
     async def _locate(self, _: Empty, __: rpc.Call) -> tuple[str, Sequence[RankPool]]:
         self._data_port.services[self._callers.target] = self._callers.serve
         return f"{self._callers.target}@{self._data_port.advertised}", [rank.pool for rank in self.list_ranks()]
-
-    def _count_siblings(self, info: OpenRank) -> int:
-        if info.tp_size * info.pp_size == 1:
-            return 1
-        count = sum([rank.info.dp_rank == info.dp_rank for rank in self._ranks.values() if rank.channel and rank.channel.is_open])
-        return min(count, info.tp_size * info.pp_size)
 
     def _forward_timings(self, sender: _Rank, message: Timings) -> None:
         """Send a rank's timings to its counterpart in each other replica. Its own replica has run the same trials."""

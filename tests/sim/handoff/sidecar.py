@@ -92,6 +92,7 @@ class Sidecar:
             counts[f"device grants in pool {number}"] = export and export.windows
             counts[f"pushes in pool {number}"] = pool.pushes.num_in_flight
             counts[f"holds in pool {number}"] = store.counts().free != store.layout.blocks
+            counts[f"expected windows in pool {number}"] = pool.generation.receiver.expected
             counts[f"bytes in flight in pool {number}"] = pool.generation.engine._credit.used
         counts["calls to peers"] = any(peer.calls for peer in self.connector._peers._peers.values())
         counts["calls from peers"] = any(caller._calls for caller in self.connector._callers._callers)
@@ -154,11 +155,12 @@ class Sidecar:
         store = CheckedStore(layout, fingerprint, numbers, clock, port, 0, on_settled, world.plan.verify, checks)
         store.port, port.store = port, store
 
-        def receive(request, original=store.receive):
-            grant = original(request)
+        def receive(request, draft=None, original=store.receive):
+            grant = original(request, draft)
             port.requests[grant.grant, grant.epoch] = request.request
             return grant
 
         store.receive = receive
+        store.expect_window = port.expect_window
         transports = {path: SimTransport(world.data, path, port) for path in (Path.SHM, Path.TCP)}
         return PoolGeneration(port, store, self._create_engine(port, transports, checks), port)

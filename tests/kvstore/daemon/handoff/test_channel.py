@@ -138,8 +138,7 @@ def rpcs(monkeypatch):
     return counts
 
 
-async def test_kv_requests_of_all_decode_ranks_are_sent_in_one_channel_write_without_an_rpc(cluster, rpcs, monkeypatch):
-    monkeypatch.setattr(peers, "_GATHER_SECONDS", 60.0)
+async def test_each_decode_rank_requests_its_kv_in_one_channel_write_without_an_rpc(cluster, rpcs, monkeypatch):
     prefill = await cluster.engine("p", 2)
     decode = await cluster.engine("d", 4)
     await hand_off(prefill, decode, "first")
@@ -148,7 +147,7 @@ async def test_kv_requests_of_all_decode_ranks_are_sent_in_one_channel_write_wit
     monkeypatch.setattr(Channel, "send", lambda self, batch, *rest: (writes.append(list(batch)), send(self, batch, *rest)))
     rpcs.clear()
     await hand_off(prefill, decode)
-    assert [len(messages) for messages in writes if isinstance(messages[0], m.Call)] == [4]
+    assert [len(messages) for messages in writes if isinstance(messages[0], m.Call)] == [1] * 4
     assert not rpcs
 
 
@@ -344,7 +343,7 @@ async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypa
         decline = (await peer.receive())["request"]
         assert (decline["name"], decline["action"]) == ("queued", m.Action.DECLINE)
         caller.call(address, m.Request("later"), TICKET, answers.put_nowait)
-        caller.flush_with([None], 1)
+        caller.flush()
         peer.send(m.Answer((await peer.receive())["id"]))
         assert (await answers.get()).error is None
         await caller.close()
