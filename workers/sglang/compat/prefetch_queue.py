@@ -19,7 +19,7 @@ from sglang.srt.runtime_context import get_memory, get_parallel
 
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features.declarations import FeatureUnavailableError
-from kvferry.workers.sglang.store.prefetch_room import PrefetchRoom
+from kvferry.workers.sglang.request.prefetch_room import PrefetchRoom
 
 # The passes of the scheduler for which a prefetch waits for one write. The ranks would not agree on a time.
 _MAX_WRITE_WAITS = 200

@@ -5,5 +5,4 @@ The *main pool* has the KV, and *extra pools* have sliding windows, recurrent st
 
 Start with ``formats``, which chooses the shares and the stored format. ``host_pool`` views and copies the main pool, and
 ``extra_pools`` the others. ``window_ends`` finds the prefixes at whose end a window or state is stored.
-``prefetch_room`` decides when the host pool has room to load a prefix.
 """

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.workers.sglang.store.prefetch_room import PrefetchRoom
+from kvferry.workers.sglang.request.prefetch_room import PrefetchRoom
 
 DEVICE_TOKENS = 1000
 
