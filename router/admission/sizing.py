@@ -40,9 +40,7 @@ class _Instances(NamedTuple):
 
 def estimate_utilization(role: Role, pools: Sequence[Needs], ready: Counter[Role], queued: Queued) -> float:
     """Return the fraction of the ``ready`` instances that the arrivals and the queue need for the work of ``role``."""
-    num_decodes = ready[Role.DECODE] + ready[Role.BOTH]
-    # Requests that queue inside an engine count as its streams, and their number has no bound either.
-    served_decode = min(sum(each.recent.decode for each in pools), (1 + _MAX_QUEUE_SHARE) * num_decodes)
+    served_decode = sum(each.recent.decode for each in pools)
     served_prefill = sum(each.recent.prefill for each in pools)
     cost = _measure_request_cost(pools)
     arriving = _Instances(served_prefill + queued.growth * cost.prefill, served_decode + queued.growth * cost.decode)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
@@ -93,6 +93,7 @@ class Needs:
         if self._num_requests is not None:
             sample.requests = max(0, profile.num_requests - self._num_requests) / seconds
         self._num_requests = profile.num_requests
+        running_streams = 0.0  # Without the requests that queue inside an engine, whose number has no bound.
         earlier = self._totals
         self._totals = {each: (each.backlog.total_prefill_seconds, each.backlog.total_received_seconds) for each in records}
         for record, totals in self._totals.items():
@@ -100,10 +101,13 @@ class Needs:
             sample.prefill += (totals[0] - before[0]) / seconds
             sample.nics += (totals[1] - before[1]) / seconds / _MAX_FILL
             if record.instance.role.decodes and (record.backlog.num_decodes or record.backlog.num_foreign):
-                sample.streams += _measure_streams(record, profile, tpot_objective, now)
+                streams = _measure_streams(record, profile, tpot_objective, now)
+                sample.streams += streams
+                running_streams += min(streams, 1 / _MAX_FILL)
         self.load.add(sample, _LOAD_SECONDS)
-        self.recent.add(sample, RECENT_SECONDS)
-        self.typical.add(sample, _TYPICAL_SECONDS)
+        served = replace(sample, streams=running_streams)
+        self.recent.add(served, RECENT_SECONDS)
+        self.typical.add(served, _TYPICAL_SECONDS)
         is_used = sample.requests or sample.streams or any(each.load for each in records)
         self.idle_seconds = 0.0 if is_used else self.idle_seconds + seconds
         self.is_known = len(profile.output_steps) >= _MIN_RESPONSES

@@ -93,12 +93,13 @@ class Loop:
         self._metric_type = metric_type
         sizes = {role: MAX_REPLICAS if role in replicas else 0 for role in Role}
         spec = replace(SPEC, num_prefills=sizes[Role.PREFILL], num_decodes=sizes[Role.DECODE], num_pooled=sizes[Role.BOTH])
-        routing = Routing("auto", Objectives(2, 4096, 0.05), admission=Admission.QUEUE, num_routers=num_routers, seed=seed)
+        objectives = Objectives(2, 4096, 0.05)
+        routing = Routing("auto", objectives, admission=Admission.QUEUE, has_objective=False, num_routers=num_routers, seed=seed)
         simulation = Simulation(spec, routing)
         self._env = simulation.cluster.env
         self._routers = simulation._routers
         self._reporters = simulation._reporters
-        self._instances = {each.name: each for each in _describe_instances(spec)}
+        self._instances = {each.name: each for each in _describe_instances(spec, routing.dispatch)}
         self._ready = []
         self._list_pods()
         self._env.process(self._control(sum(each.seconds for each in phases)))
