@@ -22,7 +22,7 @@ test-vllm-cpu: setup $(CPU_VLLM_VENV)/bin/kvferry ## test aborts, preemption, we
 
 bench-pool: setup $(CPU_VLLM_VENV)/bin/kvferry ## compare one pool of paced vLLMs with the same instances behind nginx
 	KVFERRY_VLLM_PYTHON='$(abspath $(CPU_VLLM_VENV))/bin/python' $(PYTEST) -vv -s -p no:randomly \
-		tests/vllm/router/test_balancer.py $(ARGS)
+		tests/vllm/router/test_balancer.py tests/vllm/router/test_media_placement.py $(ARGS)
 
 bench-agents: setup $(CPU_VLLM_VENV)/bin/kvferry ## count the prompt tokens that a pool computes for agents, beside one vLLM
 	KVFERRY_VLLM_PYTHON='$(abspath $(CPU_VLLM_VENV))/bin/python' $(PYTEST) -vv -s -p no:randomly \
