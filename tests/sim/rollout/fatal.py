@@ -25,7 +25,6 @@ async def run_hazard(world, instance, job, *, computes_prompt=False):
         return
     if not instance.crashed_by:
         instance.crashed_by = request.origin
-        instance.crashed_at = world.now()
         instance.scheduler.num_hangs += 1
         world.log(f"{request.name} CRASHES {instance.name}")
         world.totals["engines ended by a request"] += 1
@@ -49,8 +48,9 @@ async def _die(world, instance, fatal):
 def check_run(world):
     """Judge a run whose requests have all ended."""
     for history in world.histories.values():
-        # A router cannot tell the crash of an instance that is shutting down or drained from its exit.
-        staying = [each for each in world.instances if not (each.is_terminating or each.left_at < each.crashed_at)]
+        # A router cannot tell the crash of an instance that is shutting down or drained from its exit. A drain that begins
+        # between the crash and the exit moves the request away before the router learns of either.
+        staying = [each for each in world.instances if not (each.is_terminating or each.left_at < each.died_at)]
         ended = [each.name for each in staying if each.crashed_by == history.name]
         if len(ended) > 2:
             world.report(f"spread: {history.name} has ended {', '.join(ended)}")

@@ -61,7 +61,6 @@ class Instance:
         self.num_sidecar_losses = 0
         self.handoffs = Counter()
         self.left_at = math.inf
-        self.crashed_at = math.inf
         self.died_at = math.inf
         self.pauses = []
         self.crashed_by = ""
