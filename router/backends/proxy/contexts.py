@@ -8,9 +8,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
 
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.payloads.bodies import is_batch, measure_prompt
+from kvferry.router.payloads.raw import Raw
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.forecast import TOKENS_PER_MEDIUM
 
@@ -24,7 +29,9 @@ def is_overflow(refusal: bytes) -> bool:
     return _OVERFLOW.search(refusal) is not None
 
 
-def find_too_short(backend: ProxyBackend[ProxyMonitor], demand: Demand, *, has_overflowed: bool) -> frozenset[str]:
+def find_too_short(
+    backend: ProxyBackend[ProxyMonitor], demand: Demand, body: Mapping[str, Any], *, has_overflowed: bool
+) -> frozenset[str]:
     """Return the names of the instances to avoid. After one has refused the request for its length, only the longest remain."""
     if len({each.max_context_tokens for each in backend.monitors.values()}) < 2:
         return frozenset()
@@ -33,6 +40,8 @@ def find_too_short(backend: ProxyBackend[ProxyMonitor], demand: Demand, *, has_o
     if not decodes:
         return frozenset()
 
+    if is_batch(body):
+        demand = _narrow_to_longest(demand, body)
     num_prompt_tokens = math.inf if has_overflowed else _estimate_prompt(backend, demand, next(iter(decodes)))
     num_tokens = num_prompt_tokens + max(demand.max_output_tokens, demand.min_output_tokens)
     min_decode = min(num_tokens, max(decodes.values()))
@@ -44,6 +53,17 @@ def find_too_short(backend: ProxyBackend[ProxyMonitor], demand: Demand, *, has_o
     names = {name for name, context in decodes.items() if context < min_decode}
     names.update(name for name, context in prefills.items() if context < min_prefill and name not in decodes)
     return frozenset(names)
+
+
+def _narrow_to_longest(demand: Demand, body: Mapping[str, Any]) -> Demand:
+    """Return a batch's demand with the size of its longest prompt, or of its average one if the batch is too large to parse."""
+    prompts = body.get("prompt") or body.get("text") or body["input_ids"]
+    if type(prompts) is Raw:
+        num_tokens = 0
+        num_bytes = len(prompts.text) // prompts.num_items
+    else:
+        num_tokens, num_bytes = max(measure_prompt({"prompt": each}) for each in prompts)
+    return replace(demand, prompt_tokens=num_tokens, prompt_bytes=num_bytes, num_media=demand.num_media // demand.num_samples)
 
 
 def _list_contexts(backend: ProxyBackend[ProxyMonitor], demand: Demand, side: int) -> dict[str, float]:

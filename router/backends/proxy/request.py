@@ -164,8 +164,8 @@ class ProxyRequest(ABC, Generic[B]):
 
     async def prepare(self) -> Demand:
         demand = await self._find_demand()
-        too_short = find_too_short(self._backend, demand, has_overflowed=self._has_overflowed)
-        if too_short and (self._has_overflowed or self._has_one_prompt()):
+        too_short = find_too_short(self._backend, demand, self.call.body, has_overflowed=self._has_overflowed)
+        if too_short and (self._has_overflowed or self.call.path in GENERATING_PATHS):
             demand = replace(demand, too_short=too_short)
         if self._media.is_restricted:
             lacking = self._media.find_lacking(self._backend.history, self._list_ready(side=0), self._list_ready(side=1))
@@ -194,14 +194,10 @@ class ProxyRequest(ABC, Generic[B]):
         demand = self.run.position.demand
         if demand is None or demand.only:
             return False
-        return name in find_too_short(self._backend, demand, has_overflowed=True)
+        return name in find_too_short(self._backend, demand, self.call.body, has_overflowed=True)
 
     @abstractmethod
     async def _find_demand(self) -> Demand: ...
-
-    def _has_one_prompt(self) -> bool:
-        """Return whether the request's size is that of one sequence, unlike that of a batch or of texts to embed."""
-        return self.call.path in GENERATING_PATHS and not is_batch(self.call.body)
 
     async def track_misses(self, tenant: str) -> None:
         """Prepare to explain the cache misses of a request that generates tokens. Raises InvalidRequestError."""

@@ -18,6 +18,7 @@ MARK = "~"
 FLEETS = {
     "pool": ("vllm", [("both", SHORT), ("both", SHORT), ("both", LONG)]),
     "short_prefill": ("vllm", [("prefill", SHORT), ("decode", SHORT), ("decode", LONG)]),
+    "sglang_pool": ("sglang", [("null", SHORT), ("null", SHORT), ("null", LONG)]),
     "sglang": ("sglang", [("prefill", SHORT), ("prefill", LONG), ("decode", SHORT), ("decode", LONG)]),
 }
 
@@ -97,6 +98,33 @@ async def test_short_turns_still_use_short_instances(fleet):
 
     async def uses_short():
         await send_turns(http, "ok")
+        return any(each.num_responses for each in short)
+
+    await eventually(uses_short, "a short instance responds")
+
+
+async def send_batch(http, prompts, max_tokens):
+    body = {"model": "m", "prompt": prompts, "max_tokens": max_tokens, "cache_salt": uuid.uuid4().hex}
+    response = await http.post("/v1/completions", json=body)
+    assert WORDS[-1] in response.text
+
+
+async def test_batch_with_a_long_sequence_avoids_short_instances(fleet):
+    """SGLang would accept it, and end the response where its KV cache is full."""
+    http, short = fleet
+    for _ in range(4):
+        await send_batch(http, ["a", "b"], SHORT)
+        await send_batch(http, [[1] * (SHORT // 2), [2], [3]], SHORT // 2)
+        await send_batch(http, ["abc " * (SHORT // 2)] * 100, SHORT // 2)
+    assert not any(each.num_responses for each in short)
+
+
+@pytest.mark.parametrize("num_prompts", [20, 500])
+async def test_batch_of_short_sequences_still_uses_short_instances(fleet, num_prompts):
+    http, short = fleet
+
+    async def uses_short():
+        await send_batch(http, [uuid.uuid4().hex * 32 for _ in range(num_prompts)], 8)
         return any(each.num_responses for each in short)
 
     await eventually(uses_short, "a short instance responds")
