@@ -363,8 +363,9 @@ class MissTracker:
         if mirror := monitor.mirror:
             seen.reset_at = max(seen.reset_at, *(each.cleared_at for each in mirror.ranks))
             seen.removed_at = max(each.removed_at for each in mirror.ranks) if mirror.is_complete else math.inf
-        # What the stores have of a prompt with media is only an estimate, so it cannot show that a fetch has failed.
-        stored = flight.demand.stored_ratios if flight and not (flight.demand.num_media and flight.fetch) else None
+        # What the stores have of HiCache's pages or of a prompt with media is an estimate, which cannot show a failed fetch.
+        is_estimate = host_pool is not None or bool(flight and flight.demand.num_media and flight.fetch)
+        stored = flight.demand.stored_ratios if flight and not is_estimate else None
         if flight and stored and monitor.instance.name in (flight.demand.fetchers or ()):
             seen.num_stored = round(max(stored.values()) * flight.demand.prompt_tokens)
             seen.may_fetch = flight.fetch

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
+from kvferry.keys import Fingerprint
 from kvferry.router.backends.proxy.prefixes.prompt_fields import MEDIA_FIELDS
 from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.sglang.backend import SglangBackend
@@ -32,6 +33,50 @@ async def refine(backend: SglangBackend, demand: Demand, call: Call) -> Demand:
     for name, ratio in demand.hit_ratios.items():
         hits[name] = max(ratio, hits.get(name, 0.0))
     return replace(exact, model=demand.model, hit_ratios=hits)
+
+
+def expect_stored(backend: SglangBackend, demand: Demand) -> Demand:
+    """Return the demand with the prefix that a plain server can load from another's store.
+
+    A router cannot look up HiCache's keys. But HiCache stores what a server computes, so the server's hit stands for its store's.
+    """
+    holders = {name: store for name in demand.hit_ratios if (store := _get_store(backend, name))}
+    if not holders:
+        return demand
+    source = holders[max(holders, key=demand.hit_ratios.__getitem__)]
+    fetchers = _Fetchers(backend, source)
+    stored_ratios = {name: demand.hit_ratios[name] for name in holders if name in fetchers}
+    return replace(demand, stored_ratios=stored_ratios, fetchers=fetchers, stored_bytes_per_token=source.token_bytes)
+
+
+class _Store(NamedTuple):
+    """Equal stores have the same keys."""
+
+    fingerprint: Fingerprint
+    key_salt: str
+    block_tokens: int
+    token_bytes: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Fetchers:
+    """The names of the instances that can read ``source``."""
+
+    backend: SglangBackend
+    source: _Store
+
+    def __contains__(self, name: object) -> bool:
+        return _get_store(self.backend, str(name)) == self.source
+
+
+def _get_store(backend: SglangBackend, name: str) -> _Store | None:
+    monitor = backend.monitors.get(name)
+    node = monitor.store if monitor and monitor.instance.serves_alone else None
+    if node is None or node.worker is None:
+        return None
+    layout = node.worker.layout
+    token_bytes = layout.tp_size * layout.block_bytes / layout.block_tokens
+    return _Store(node.worker.fingerprint, node.key_salt, layout.block_tokens, token_bytes)
 
 
 def _selects_adapter(call: Call) -> bool:

@@ -110,7 +110,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             self._backend.prefixes.count_unsupported(demand.model)
             return self._add_homes(demand)
         refined = await prefixes.refine(self._backend, demand, self.call)
-        return self._add_homes(refined, is_looked_up=refined is not demand)
+        return self._add_homes(prefixes.expect_stored(self._backend, refined), is_looked_up=refined is not demand)
 
     def _needs_plain_server(self) -> bool:
         """Return whether no pair can produce the request's output. Raises InvalidRequestError if the model has only pairs."""

@@ -131,3 +131,19 @@ def test_verify_passes_on_other_kinds_of_server(kind, tmp_path, model):
         router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
         wait_for_instances(router, servers.start_instance("s", "both", *flags, router=router, **options, **servers.audit_options))
         check_passes(router.url, ("load", "failover"), select("load", "failover"))
+
+
+def test_router_expects_a_server_to_load_a_prefix_from_anothers_store(pool):
+    prompt = draw_prompt("expected", 23 * PAGE_SIZE)
+    pool.router.generate(prompt, 1).raise_for_status()
+    pool.router.generate([*prompt, 1], 1).raise_for_status()
+
+    def find_request():
+        requests = call(pool.router.url, "ListRequests")["requests"]
+        return next((each for each in requests if int(each["numPromptTokens"]) == len(prompt) + 1), None)
+
+    request = wait_until(find_request, "the router lists the request", 30)
+    options = call(pool.router.url, "ExplainRequest", requestId=request["id"])["request"]["routing"]["options"]
+    holder, other = sorted(options, key=lambda each: each["fetchSource"])
+    assert other["fetchSource"] == holder["prefill"]
+    assert int(other["numUncachedTokens"]) <= PAGE_SIZE
