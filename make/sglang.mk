@@ -36,6 +36,10 @@ sim-sglang: setup-sglang ## simulate hand-offs under SGLang's schedulers with SE
 bench-audit-sglang: setup-sglang ## measure how long an audit of 100,000 tokens delays the steps of an SGLang scheduler
 	$(SGLANG_RUN) $(BIN)/python -m tests.sglang bench-audit
 
+.PHONY: bench-agents-sglang
+bench-agents-sglang: setup-sglang ## play agent sessions on plain SGLang servers, beside SGLang's router with Mooncake's store
+	$(SGLANG_RUN) $(BIN)/python -m tests.sglang.bench.bench_agents $(ARGS)
+
 # The namespace has no network, so the default model is downloaded first.
 bench-sglang: setup-sglang ## run `kvferry bench sglang` on the CPU, in a private network namespace
 	$(if $(findstring --model,$(ARGS)),,$(BIN)/python -c 'from kvferry import config; from kvferry.workers import models; models.resolve_model(config.UpConfig().model)')

@@ -60,30 +60,30 @@ def compute_mean_ttft(turns):
     return mean(each.ttft for each in turns)
 
 
-def play(url, workload, seed, salt=""):
-    """Return the turns of all sessions. The servers need ``--enable-cache-report``.
+def play(url, workload, seed):
+    """Return the turns of all sessions. The servers need ``--enable-cache-report``. Different seeds share no prefix."""
+    return asyncio.run(_Player(url, workload, seed).play())
 
-    ``seed`` selects the lengths, pauses and text. ``salt`` changes only the text, so that no prefix is cached.
-    """
-    return asyncio.run(_Player(url, workload, seed, salt).play())
+
+def _write_text(rng, num_tokens):
+    return "".join(rng.choices(string.ascii_lowercase, k=num_tokens))
 
 
 class _Player:
-    def __init__(self, url, workload, seed, salt):
+    def __init__(self, url, workload, seed):
         self._url = url
         self._workload = workload
         self._seed = seed
-        self._salt = salt
         self._turns = []
 
     async def play(self):
         workload = self._workload
         rng = Random(f"agents {self._seed}")
-        system = [{"role": "system", "content": self._write_text(rng, workload.system_tokens)}]
+        system = [{"role": "system", "content": _write_text(rng, workload.system_tokens)}]
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=_TIMEOUT) as self._http, asyncio.TaskGroup() as self._tasks:
             for number in range(workload.num_sessions):
-                messages = [*system, {"role": "user", "content": self._write_text(rng, workload.task_tokens)}]
+                messages = [*system, {"role": "user", "content": _write_text(rng, workload.task_tokens)}]
                 fork_at = 1 + number % 4 if workload.num_fork_turns else None
                 self._tasks.create_task(self._converse(f"{self._seed} {number}", messages, workload.num_turns, fork_at))
         return self._turns
@@ -94,14 +94,10 @@ class _Player:
         for number in range(num_turns):
             if number == fork_at:
                 self._tasks.create_task(self._converse(f"fork {seed}", messages, workload.num_fork_turns))
-            result = self._write_text(rng, rng.randint(*workload.result_tokens))
+            result = _write_text(rng, rng.randint(*workload.result_tokens))
             messages = [*messages, {"role": "assistant", "content": "look"}, {"role": "user", "content": result}]
             await self._take_turn(seed, messages, rng.randint(*workload.output_tokens))
             await asyncio.sleep(rng.uniform(0, workload.max_pause_seconds))
-
-    def _write_text(self, rng, num_tokens):
-        letters = Random(f"{self._salt} {rng.random()}")
-        return "".join(letters.choices(string.ascii_lowercase, k=num_tokens))
 
     async def _take_turn(self, session, messages, max_tokens):
         body = {"model": "tiny", "messages": messages, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
