@@ -330,7 +330,8 @@ class MissTracker:
         visit.num_tokens = counts.prompt if counts and counts.prompt else run.stats.prompt_tokens
         cached = counts.cached if counts and counts.cached is not None else run.stats.cached_tokens
         if (reports := self._monitor.reports_hits) is not None and self._path != "/generate":
-            cached = (cached or 0) if reports else None
+            # SGLang's Responses API reports hits without the flag. Its stream starts too early for the plug-in's header.
+            cached = (cached or 0) if reports or self._path == RESPONSES_PATH else None
         if type(cached) is not int or visit.num_tokens <= 0:
             if self._hits is None or not self._hits.num_tokens:
                 return False

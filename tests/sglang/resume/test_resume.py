@@ -66,8 +66,7 @@ async def test_tokens_that_are_not_streamed_to_the_client_are_still_recorded_for
         await check_hidden_tokens(router.url, cutter, case)
 
 
-@pytest.mark.sglang_ci
-@pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
+@pytest.mark.parametrize("number", [0, pytest.param(1, marks=pytest.mark.sglang_ci)], ids=["cumulative", "incremental"])
 async def test_resumed_stream_parses_its_tool_call_correctly_when_scheduler_outputs_queue_up(agents, number):
     """The API server freezes after a failover, while the scheduler generates the text and the tool call that follows it."""
     decode = agents.decodes[number]

@@ -27,8 +27,7 @@ def find_prefill_ranks(router, decode, prompt):
     return list(filter(count_cached, range(2)))
 
 
-@pytest.mark.sglang_ci
-@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("rank", [0, pytest.param(1, marks=pytest.mark.sglang_ci)])
 @pytest.mark.parametrize("name", ["routed_dp_rank", "disagg_prefill_dp_rank", "x-data-parallel-rank"])
 def test_batch_is_prefilled_on_the_dp_rank_that_the_client_requests(moe, name, rank):
     prompts = draw_prompts(f"{name} {rank}")

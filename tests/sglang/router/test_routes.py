@@ -10,7 +10,7 @@ from kvferry.router.backends.sglang import endpoints
 from kvferry.router.backends.sglang.refused_routes import REFUSALS
 from tests.fakes.cluster import serving
 from tests.sglang.support.corpus import CORPUS
-from tests.sglang.support.deployments import on_both, on_both_and_roles_in_ci
+from tests.sglang.support.deployments import on_both_and_roles_in_ci
 from tests.sglang.support.servers import PYTHON
 
 DECLARATION = re.compile(
@@ -54,8 +54,7 @@ def test_refused_routes_say_what_to_do(deployment):
         assert refusal.hint in response.json()["error"]["message"], path
 
 
-@pytest.mark.sglang_ci
-@on_both
+@on_both_and_roles_in_ci
 @pytest.mark.parametrize("name", ["/v1/score", "chat /invocations", "/ping", "/health_generate"])
 def test_route_answers_as_a_single_server_does(deployment, name):
     CORPUS[name].compare(deployment.single.url, deployment.router.url)

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import Client, Engine, KVSpec, PagedCache
@@ -62,6 +63,7 @@ class Membership:
         self._cache: PagedCache | None = None
         threading.Thread(target=self._register, name="kvferry-membership", daemon=True).start()
 
+    @restarting("the announcement of this server")
     def _register(self) -> None:
         problem = ""
         while self._cache is None:
