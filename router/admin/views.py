@@ -146,6 +146,8 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     starting = ", ".join(node.address.node for node in registry.find_starting_nodes())
     if starting:
         return f"no worker has attached to {starting} yet"
+    if not registry.records:
+        return "no instance is registered: start an engine whose sidecar uses this router's directory, and wait for it to load"
     if not statuses:
         return "no compatible prefill/decode pair is registered"
     return gaps or "no pair is healthy"

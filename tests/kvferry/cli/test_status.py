@@ -87,7 +87,7 @@ async def test_status_names_the_missing_role_of_a_fleet_whose_instances_are_read
 async def test_status_says_what_an_empty_fleet_lacks(capsys):
     async with serving([], wait_ready=False) as router:
         assert await run_status(router) == 1
-    assert "Requests cannot be served: no compatible prefill/decode pair is registered." in capsys.readouterr().out
+    assert "Requests cannot be served: no instance is registered: start an engine" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
