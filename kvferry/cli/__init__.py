@@ -270,7 +270,8 @@ _UP_EXAMPLES = """examples:
   kvferry up
   kvferry up --prefill 2 --decode 1 --port 9000
   kvferry up --model ~/models/my-llama --path tcp --pool-bytes 4GiB
-  kvferry up --engine vllm --model ~/models/my-llama --instances 4 --store-bytes auto"""
+  kvferry up --engine vllm --model ~/models/my-llama --instances 4 --store-bytes auto
+  kvferry up --engine sglang --model ~/models/my-llama --instances 2 --store-bytes auto"""
 _DEMO_EXAMPLES = """examples:
   kvferry demo --path tcp
   kvferry demo --engine vllm"""
@@ -337,6 +338,7 @@ _COMMANDS = {
             "--pool-bytes",
             "--store-bytes",
             "--vllm-args",
+            "--sglang-args",
         ),
     ),
     "demo": Command(

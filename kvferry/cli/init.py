@@ -74,7 +74,7 @@ def run(config: InitConfig) -> int:
         raise ConfigError(f"cannot use {root}", why=str(error)) from error
     purposes = {
         "router": "copy to the router's host:  router/run kvferry router",
-        "engine": "copy to each engine's host: engine/run vllm serve ...",
+        "engine": "copy to each engine's host: engine/run COMMAND, for vLLM or SGLang",
         "admin": "for operators:              admin/run kvferry verify",
         "client": f"ca.crt and api-key for {url}",
         "ca": "the CA; keep it off the cluster",
