@@ -67,7 +67,8 @@ class IncomingTransfers:
         """
         poll = partial(self.get_store().adopt, grant, epoch)
         try:
-            blocks: tuple[BlockId, ...] = poll() or await self.wait_for(grant, poll)
+            if (blocks := poll()) is None:
+                blocks = await self.wait_for(grant, poll)
         except KvferryError as error:
             self.on_end(error)
             raise
