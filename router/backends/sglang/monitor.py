@@ -239,7 +239,9 @@ class Monitor(ProxyMonitor):
         with await self.client.open("/health", {}, allowed=(503,)) as response:
             if response.status == 503:  # It is starting, or its forward pass has timed out.
                 kind = HungError if self._is_hung else PeerUnavailableError
-                raise kind("the instance failed", where=self._where, why="/health returned HTTP 503")
+                has_started = self._checked_at > -math.inf
+                what = "the instance failed" if has_started else "the instance is starting, or has failed"
+                raise kind(what, where=self._where, why="/health returned HTTP 503")
 
     async def _read_settings(self) -> None:
         info = await self._get("/server_info")
