@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from random import SystemRandom
+from random import Random, SystemRandom
 
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The router iterates over sets of names, and a replay must repeat their order.
@@ -24,6 +24,7 @@ from tests.sim.placement.draw import TRAITS, add_plain_servers, draw_scenario
 from tests.sim.placement.named import NAMED
 from tests.sim.placement.report import print_comparison, print_summary
 from tests.sim.placement.scenario import Scenario
+from tests.sim.placement.working_sets import draw_working_set
 
 
 def main() -> int:
@@ -52,6 +53,7 @@ def _parse_options() -> argparse.Namespace:
     add("--named", choices=[*NAMED, "each"], nargs="+", default=[], help="describe and run these scenarios")
     add("--without", choices=TRAITS, nargs="+", default=[], help="turn off these traits, to find the cause of a loss")
     add("--plain", type=float, default=0.2, help="the share of the seeds whose instances are plain SGLang servers")
+    add("--working-sets", type=float, default=0.25, help="the share of the seeds in which agents fill the caches")
     add("--policy", default=DEFAULT_POLICY, help="the pool's placement policy")
     add("--control", dest="policy", action="store_const", const=LEAST_REQUESTS, help="compare the balancer with itself")
     add("--max-runs", type=int, default=MAX_RUNS, help="how often the pool may run where noise leaves a loss in doubt")
@@ -65,7 +67,9 @@ def _parse_options() -> argparse.Namespace:
 
 
 def _draw(options: argparse.Namespace, seed: int) -> Scenario:
-    return add_plain_servers(draw_scenario(seed, options.without), options.plain)
+    is_working_set = Random(f"is working set {seed}").random() < options.working_sets
+    scenario = draw_working_set(seed) if is_working_set else draw_scenario(seed, options.without)
+    return add_plain_servers(scenario, options.plain)
 
 
 def _replay(options: argparse.Namespace) -> Iterator[Comparison]:

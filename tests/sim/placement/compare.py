@@ -20,6 +20,7 @@ from kvferry.sim.results import Objectives, Outcome
 from kvferry.sim.router import Routing, Simulation
 from tests.sim.placement.idling import Idling, find_idling
 from tests.sim.placement.scenario import QUIET, WARM_UP, Scenario, time_lone_prefill, time_lone_token
+from tests.sim.placement.working_sets import measure_single_cache
 
 DEFAULT_POLICY = "auto"
 RATIOS = ("throughput", "latency", "goodput")
@@ -62,7 +63,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The runs of both sides on one scenario."""
+    """The runs of both sides on one scenario. With a ``working_set``, one cache of the total size has ``single_hit_ratio``."""
 
     name: str
     num_instances: int
@@ -70,6 +71,8 @@ class Comparison:
     pools: list[Result]
     rivals: list[Result]
     cpu_seconds: float
+    working_set: tuple[str, bool] | None = None
+    single_hit_ratio: float = 0.0
 
     @property
     def throughput(self) -> float:
@@ -131,6 +134,8 @@ def compare(scenario: Scenario, policy: str = DEFAULT_POLICY, max_runs: int = MA
             rivals.append(measure(scenario, build_simulation(scenario, LEAST_REQUESTS, rival_seed), rival_seed))
         if comparison.violations or comparison.is_clear:
             break
+    if scenario.working_set:
+        comparison = replace(comparison, working_set=scenario.working_set, single_hit_ratio=measure_single_cache(scenario))
     return replace(comparison, cpu_seconds=time.process_time() - started)
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from statistics import fmean, median
 
 import numpy as np
 
 from tests.sim.placement.compare import LOSS, RATIOS, Comparison, Result
+from tests.sim.placement.working_sets import RANGES
 
 _PERCENTILES = {"min": 0, "p1": 1, "p5": 5, "p25": 25, "median": 50, "p75": 75, "p95": 95, "max": 100}
 _HEAVY_LOSS = 0.85
@@ -23,6 +25,8 @@ def print_comparison(comparison: Comparison) -> None:
     _print_row("ratio", list(comparison.ratios.values()))
     print("Each row is a run. The balancer has extra runs, because their spread estimates the noise.")
     print("The ratios compare the means, and above 1 the pool is better. The throughput ratio stands under makespan.")
+    if comparison.working_set:
+        print(f"One cache of the total size would have {comparison.single_hit_ratio:.2f} hits.")
     if comparison.idling:
         print(comparison.idling)
     print()
@@ -37,6 +41,7 @@ def print_summary(comparisons: Sequence[Comparison]) -> None:
         shares = [f"{fmean(each < bound for each in ratios):.1%}" for bound in (LOSS, _HEAVY_LOSS)]
         _print_row(name, [*np.percentile(ratios, list(_PERCENTILES.values())), *shares])
     _print_traits(comparisons)
+    _print_working_sets(comparisons)
     for name in RATIOS:
         _print_worst(comparisons, name)
     _print_idling(comparisons)
@@ -50,6 +55,26 @@ def _print_traits(comparisons: Sequence[Comparison]) -> None:
         medians = [median(each.ratios[name] for each in group) for name in RATIOS]
         num_losses = sum(min(each.throughput, each.goodput) < LOSS for each in group)
         _print_row(trait, [*medians, len(group), num_losses])
+
+
+def _print_working_sets(comparisons: Sequence[Comparison]) -> None:
+    if not any(each.working_set for each in comparisons):
+        return
+    print("\nMeans by what the working set fits into, with the hits of the pool, the balancer and one cache of the total size:")
+    _print_row("", ["shared ", *RATIOS, "pool", "balancer", "one cache", "seeds"])
+    for fit, is_shared in product(RANGES, (False, True)):
+        group = [each for each in comparisons if each.working_set == (fit, is_shared)]
+        if not group:
+            continue
+        ratios = [fmean(each.ratios[name] for each in group) for name in RATIOS]
+        pool_hits = fmean(_average_hits(each.pools) for each in group)
+        rival_hits = fmean(_average_hits(each.rivals) for each in group)
+        single_hits = fmean(each.single_hit_ratio for each in group)
+        _print_row(fit, ["yes" if is_shared else "no", *ratios, pool_hits, rival_hits, single_hits, len(group)])
+
+
+def _average_hits(results: Sequence[Result]) -> float:
+    return fmean(each.hit_ratio for each in results)
 
 
 def _print_worst(comparisons: Sequence[Comparison], name: str) -> None:

@@ -35,6 +35,7 @@ class Scenario:
     Attributes:
         objectives: They judge the goodput. No router is given them.
         traits: What it has turned on, for grouping results.
+        working_set: What its conversations fit into and whether they share a prompt, if it was drawn for that.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Scenario:
     num_routers: int = 1
     traits: tuple[str, ...] = ()
     dispatch: Dispatch = Dispatch.VLLM
+    working_set: tuple[str, bool] | None = None
 
     @property
     def requests(self) -> list[Request]:
