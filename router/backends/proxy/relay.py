@@ -131,7 +131,8 @@ async def _report_abort(request: ProxyRequest[Any], exchange: Exchange) -> None:
     call = request.call
     id_ = next(iter(call.names.ids), call.names.stem[:-1] or exchange.id)
     has_sent_output = request.native is not None
-    output = None if has_sent_output else build_aborted(call.path, call.body, id_, request.model, int(time.time()))
+    body = call.undivided or call.body
+    output = None if has_sent_output else build_aborted(call.path, body, id_, request.model, int(time.time()))
     request.refusal = None
     if output is None:
         raise InvalidRequestError("the request was aborted by its ID")

@@ -63,6 +63,7 @@ class Call:
         folds: Takes the bulk of a large response or event, until the exchange sends it.
         audit: Set if the instances are to sketch its KV.
         names: The IDs by which it can be aborted.
+        undivided: The client's body, if ``body`` is only that of one of its samples.
     """
 
     path: str
@@ -77,6 +78,7 @@ class Call:
     folds: Folds | None = None
     audit: Mark | None = None
     names: Names = Names()  # noqa: RUF009 - it is immutable
+    undivided: Mapping[str, Any] | None = None
 
     @property
     def needs_prefill(self) -> bool:

@@ -56,9 +56,10 @@ async def _invoke(backend: SglangBackend, exchange: Exchange, raw: bytes) -> Non
 
 
 async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: bytes) -> None:
-    divided, names = await offload(len(raw), _parse, path, exchange, raw)
+    body, divided, names = await offload(len(raw), _parse, path, exchange, raw)
     call = Call(path, _build_headers(exchange) | {"content-type": "application/json"}, divided[0], len(raw), folds=exchange.folds)
     call.names = names
+    call.undivided = body if len(divided) > 1 else None
 
     def create_request(index: int) -> SglangRequest:
         # A sample that had to wait for others gets the whole idle timeout.
@@ -79,8 +80,8 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
         release(call.body)
 
 
-def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[list[Mapping[str, Any]], Names]:
-    """Return the body of each sample, and the request's IDs. This may run in a thread."""
+def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[Mapping[str, Any], list[Mapping[str, Any]], Names]:
+    """Return the whole body, that of each sample, and the request's IDs. This may run in a thread."""
     body = read(raw)
     names = abort_route.name_request(path, body)
     is_confined = exchange.principal.tenant is not None
@@ -95,7 +96,7 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> tuple[list[Mapping[str,
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
     divided = samples.split(path, body)
-    return divided, names._replace(are_passed_on=not is_confined and len(divided) == 1)
+    return body, divided, names._replace(are_passed_on=not is_confined and len(divided) == 1)
 
 
 async def _get_info(backend: SglangBackend, path: str, exchange: Exchange, _: bytes) -> None:

@@ -261,7 +261,7 @@ async def test_abort_all_covers_a_tenants_own_requests_or_needs_an_admin_key(fle
     assert not prefilling.done()
     await fleet.abort("", "op", abort_all=True)
     assert_aborted(await decoding, "so far")
-    assert {each["finish_reason"] for each in (await prefilling).json()["choices"]} == {"abort"}
+    assert [each["finish_reason"] for each in (await prefilling).json()["choices"]] == ["abort", "abort"]
 
 
 @only_vllm
