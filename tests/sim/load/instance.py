@@ -191,8 +191,12 @@ class Instance:
         self.history.append(job)
         call.on_abort = lambda: self._abort(job)
         self._accept(job)
-        job.spares = [each for each in world.list_known(self.model, job.role) if each is not self and each.has_room(job)]
+        job.spares = [each for each in self._list_peers(job) if each is not self and each.has_room(job)]
         self._schedule()
+
+    def _list_peers(self, job):
+        """Return the instances that could serve the same part of a job's request."""
+        return self.world.list_known(self.model, job.role)
 
     def _abort(self, job):
         is_queued_receiver = job.handoff and job is job.handoff.receiver and job not in self.running

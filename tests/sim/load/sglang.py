@@ -39,6 +39,14 @@ class SglangInstance(Instance):
             self._set_timer(job, _TIMEOUT_SECONDS, self._fail, "no receiver has allocated pages in time")
             self._bootstrap(handoff)
 
+    def _list_peers(self, job):
+        """A decode instance can replace a plain server only while a prefill instance is free for the prompt."""
+        peers = super()._list_peers(job)
+        prefills = [each for each in self.world.list_known(self.model, "prefill") if each.pod.role == "prefill"]
+        if self.pod.role == "both" and all(each.jobs for each in prefills):
+            return [each for each in peers if each.pod.role == "both"]
+        return peers
+
     def _bootstrap(self, handoff):
         """Queue a prefill if its receiver has pages."""
         job = handoff.sender
