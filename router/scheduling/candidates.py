@@ -11,6 +11,7 @@ from kvferry.router.fleet.blame import Target
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.registry import Record, Registry
 from kvferry.router.scheduling.demand import Demand, Failures, has_prompt
+from kvferry.types import Role
 
 __all__ = ["Candidates", "find_candidates", "has_alternative"]
 
@@ -30,6 +31,7 @@ class Candidates:
         prefills: Empty if a decode instance must serve the request alone.
         decodes: Never empty.
         allows_local: Whether each decode instance can run the prefill itself.
+        is_beside_pool: The request could also go to a pool of another class.
     """
 
     prefills: Sequence[Record]
@@ -38,6 +40,12 @@ class Candidates:
     _registry: Registry | None = None
     _num_tokens: int = 0
     _avoided: Collection[Target] = ()
+    is_beside_pool: bool = False
+
+    @property
+    def has_pool(self) -> bool:
+        """Whether an instance of the role both could serve the request alone."""
+        return self.allows_local and any(each.instance.role is Role.BOTH for each in self.decodes)
 
     def allows(self, prefill: Record, decode: Record) -> bool:
         """Return whether two of these instances may serve together. A pair can fail although both instances work."""
@@ -60,6 +68,13 @@ def find_candidates(registry: Registry, demand: Demand, failures: Failures, now:
         if with_slots := prefer_free_slots(classes):
             yield with_slots
         yield classes
+
+
+def mark_beside_pool(classes: list[Candidates]) -> list[Candidates]:
+    """Return the classes, each with ``is_beside_pool`` set if they compete with a pool."""
+    if len(classes) < 2 or not any(each.has_pool for each in classes):
+        return classes
+    return [replace(each, is_beside_pool=True) for each in classes]
 
 
 def prefer_free_slots(classes: list[Candidates]) -> list[Candidates]:

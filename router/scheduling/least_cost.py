@@ -21,7 +21,6 @@ from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
 from kvferry.router.scheduling.shortlists import Shortlists
 from kvferry.router.scheduling.terms import Terms
-from kvferry.types import Role
 
 _NUM_RUNNERS_UP = 3
 # Until this many prefills have been timed, the harm that one does to an instance of the role decode is unknown.
@@ -86,10 +85,12 @@ class LeastCost(PlacementPolicy):
         return not needed or (profile.num_requests >= needed and profile.prefill.num_samples >= _MIN_SAMPLES)
 
     def decides(self, candidates: Candidates, profile: Profile) -> bool:
-        """Return whether the cost applies. A pool has no warm-up, because the ``prefix`` rule would hand off every request."""
-        if self.has_warmed_up(profile):
-            return True
-        return candidates.allows_local and any(each.instance.role is Role.BOTH for each in candidates.decodes)
+        """Return whether the cost applies.
+
+        A pool has no warm-up, because the ``prefix`` rule would hand off every request. Nor have the fixed roles beside one,
+        because that rule counts requests, which cannot be compared with the pool's cost in seconds.
+        """
+        return self.has_warmed_up(profile) or candidates.is_beside_pool or candidates.has_pool
 
     def list_options(self, candidates: Candidates, forecast: Forecast, offset: float = 0.0) -> list[Option]:
         """Return the promising options. ``offset``, in [0, 1), selects among equally loaded instances."""

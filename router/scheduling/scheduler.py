@@ -14,7 +14,7 @@ from kvferry.router.estimates.steps import learn_steps
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.scheduling.candidates import find_usable, prefer_free_slots
+from kvferry.router.scheduling.candidates import find_usable, mark_beside_pool, prefer_free_slots
 from kvferry.router.scheduling.copies import RecentCopies
 from kvferry.router.scheduling.cost import PrefillLoad, Pricing
 from kvferry.router.scheduling.duties.pools import Pools
@@ -212,7 +212,7 @@ class Scheduler:
 
     def _find_candidates(self, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
         self.pools.update(now)
-        for classes in find_usable(self.registry, demand, failures, now):
+        for classes in map(mark_beside_pool, find_usable(self.registry, demand, failures, now)):
             # The cost includes the wait for a slot. Other policies are first offered the instances that have one.
             if classes and not self._get_costed(classes[0]) and (with_slots := prefer_free_slots(classes)):
                 yield with_slots

@@ -86,6 +86,11 @@ def test_estimates_are_not_misled_by(seed):
     assert "VIOLATION" not in simulate(f"--seed={seed}", "--plain=0")  # Plain servers would replace two of these scenarios.
 
 
+@pytest.mark.parametrize("seed", [4307, 4677], ids=["short prompts flood the plain servers", "long prompts flood the pairs"])
+def test_new_router_spreads_a_burst_over_plain_servers_and_fixed_roles(seed):
+    assert "VIOLATION" not in simulate(f"--seed={seed}", "--plain=1")
+
+
 def test_recall_discards_no_response_that_several_routers_sent_at_once():
     assert "VIOLATION" not in simulate("--seed=931303")
 
