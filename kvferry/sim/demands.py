@@ -76,7 +76,7 @@ class Demands:
             num_samples=request.num_samples,
             is_adapter=bool(request.adapter),
             num_media=int(request.media is not None),
-            prefixes=prefixes or [(key, count * block_tokens / length) for count, key in enumerate(request.keys, 1)],
+            prefixes=prefixes or _sample_keys(request, block_tokens),
             find_evictions=partial(self._find_evictions, request, cached),
         )
 
@@ -86,6 +86,16 @@ class Demands:
             if earlier >= MIN_HIT_RATIO:
                 ratios[name] = self._cluster.engines[name].cache.match(request.keys) / request.num_prompt_tokens
         return {name: ratio for name, ratio in ratios.items() if ratio < cached[name]}
+
+
+def _sample_keys(request: Request, block_tokens: int) -> list[tuple[int, float]]:
+    """Return block keys in place of a prompt's hashes. Like those, each covers an eighth more than the previous one."""
+    prefixes = []
+    num_blocks = 1
+    while num_blocks <= len(request.keys):
+        prefixes.append((request.keys[num_blocks - 1], num_blocks * block_tokens / request.num_prompt_tokens))
+        num_blocks += max(1, num_blocks // 8)
+    return prefixes
 
 
 def _count_prompt_bytes(request: Request) -> int:

@@ -250,7 +250,7 @@ class _Router:
         if self._history:
             prefixes = self._demands.hash_prompt(request)
             self._history.record(prefixes, flight.pair.key)
-            self._outbox.add_route(prefixes, flight.pair.key, {}, self._env.now)
+            self._outbox.add_route(flight.demand.prefixes, flight.pair.key, {}, self._env.now, flight.num_tokens)
 
     def _recall(self, flight: Flight, serving: Process, target: Record) -> bool:
         successor = self.scheduler.place_recalled(flight, Failures(), target, self._env.now, self._rng)

@@ -12,6 +12,7 @@ from kvferry.common.protocol.steps import StepTotals
 from kvferry.router.estimates.activity import Activity
 from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit, Ratio, Samples
 from kvferry.router.estimates.lengths import Lengths, Responses
+from kvferry.router.estimates.reuse import Reuse
 from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Slowdown, Timing
 from kvferry.router.estimates.stalls import Streams
 
@@ -58,6 +59,7 @@ class Profile:
         tpots: The time per output token of recent streams.
         stall_seconds: The mean time of the prefill that a busy instance is running. Long ones weigh more.
         min_prefill_latency: The shortest time so far from dispatch to the end of a prefill.
+        reuse: How likely a cached prompt is to be continued.
     """
 
     def __init__(self) -> None:
@@ -84,6 +86,7 @@ class Profile:
         self.prefill_seconds = Ratio(0.1)
         self.stall_seconds = Ratio(0.1)
         self.min_prefill_latency = math.inf
+        self.reuse = Reuse()
 
     @property
     def fixed_step_seconds(self) -> float:

@@ -12,6 +12,7 @@ from kvferry.common.protocol.features import FeatureOff
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.router.estimates.batch import Batch
+from kvferry.router.estimates.caches import CacheReplay
 from kvferry.router.estimates.engines import Backlog
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.types import Role
@@ -76,6 +77,7 @@ class Record:
         duty: The work that it mostly does, if its role is ``both``. It has had that since ``duty_since``.
         keeps_kv: False while its prefill responses name no KV to hand off.
         is_isolated: It has a duty but can take part in no hand-off, so it serves whole requests.
+        cache: The prompts that it probably caches, if it computes prompts and the size of its cache is known.
     """
 
     instance: Instance
@@ -96,6 +98,12 @@ class Record:
     duty_since: float = -math.inf
     keeps_kv: bool = True
     is_isolated: bool = False
+    cache: CacheReplay = field(default_factory=CacheReplay)
+
+    @property
+    def cache_fill(self) -> float:
+        """The part of its prefix cache that prompts have filled, or 0 if its size is unknown."""
+        return self.cache.measure_fill(self.backlog.max_cached_tokens)
 
     @property
     def is_decoding(self) -> bool:

@@ -6,6 +6,7 @@ themselves where that pays, and otherwise serve whole requests as behind a balan
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -108,6 +109,7 @@ class Pricing:
             self._stall_weight *= _ALLOWED_STALL_WEIGHT
         self._streams: dict[Record, tuple[float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
+        self._evictions: dict[Record, float] = {}
 
     def price(self, option: Prediction) -> Terms:
         forecast = self._forecast
@@ -121,7 +123,9 @@ class Pricing:
         decode_copy = _DECODE_COPY_WEIGHT * self._cold_seconds * missed
         copy += decode_copy
         transfer = _WIRE_WEIGHT * plan.fetch
+        eviction = self._price_eviction(plan.record)
         if plan.record is not decode:
+            eviction += self._price_eviction(decode)
             # A guess is cautious already. With the weight, it could keep a link from ever being measured.
             wire_cost = _WIRE_WEIGHT * option.wire or forecast.guess_wire_seconds(plan.record, decode, plan.seconds)
             transfer += outlook.step + wire_cost
@@ -131,16 +135,17 @@ class Pricing:
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
         if plan.record.instance.name == forecast.demand.prefetched_at:
             ttft -= _PREFETCH_CREDIT * ttft
-        return Terms(ttft, tpot, batch, mixing, stall, compute, copy, spreading, transfer)
+        return Terms(ttft, tpot, batch, mixing, stall, compute, copy, spreading, transfer, eviction)
 
     def rank_plan(self, plan: PrefillPlan) -> float:
         """Return the part of an option's cost that does not depend on its decode instance."""
-        return plan.seconds + _WIRE_WEIGHT * plan.fetch + sum(self._price_prefill(plan))
+        return plan.seconds + _WIRE_WEIGHT * plan.fetch + sum(self._price_prefill(plan)) + self._price_eviction(plan.record)
 
     def rank_receiver(self, record: Record) -> float:
         """Return the least that a hand-off to an instance adds to the rank of its plan."""
         outlook = self._forecast.assess(record)
-        return outlook.step + sum(self._streams.get(record) or self.price_stream(record, outlook))
+        stream_cost = sum(self._streams.get(record) or self.price_stream(record, outlook))
+        return outlook.step + stream_cost + self._price_eviction(record)
 
     def price_stream(self, record: Record, outlook: Outlook) -> tuple[float, float, float]:
         """Return the terms ``tpot``, ``batch`` and ``mixing``."""
@@ -191,7 +196,8 @@ class Pricing:
         own_hit = max(forecast.get_hit_ratio(record), forecast.demand.stored_ratios.get(record.instance.name, 0.0))
         if own_hit < self._prefill_hit:
             copied_seconds = (self._prefill_hit - own_hit) * forecast.profile.prefill_reuse.value * self._cold_seconds
-            copy = (_MIN_COPY_WEIGHT + _COPY_WEIGHT * self._load.busy_share**3) * copied_seconds
+            if not self._relieves_holder(record):
+                copy = (_MIN_COPY_WEIGHT + _COPY_WEIGHT * self._load.busy_share**3) * copied_seconds
             at_holder = self._at_holder
             if plan.queue <= 0 < at_holder.queue:
                 extra_seconds = max(0.0, plan.compute - at_holder.compute)
@@ -200,9 +206,22 @@ class Pricing:
                     spreading = -(others_cost + extra_seconds + plan.fetch)
                 elif not record.load and record.instance.role.decodes:
                     would_be_recalled = record.duty and plan.seconds + MIN_RECALL_SECONDS < at_holder.seconds
-                    spreading = -others_cost if would_be_recalled else min(0.0, _MAX_IDLE_SECONDS - copy)
+                    eviction = self._price_eviction(record)
+                    spreading = -others_cost - eviction if would_be_recalled else min(0.0, _MAX_IDLE_SECONDS - copy - eviction)
         terms = self._prefills[plan] = stall, compute_weight * seconds, copy, spreading
         return terms
+
+    def _price_eviction(self, record: Record) -> float:
+        """Return the term ``eviction`` for one instance. A recomputation counts twice, as its ``ttft`` and ``compute`` will."""
+        if record not in self._evictions:
+            forecast = self._forecast
+            self._evictions[record] = 2 * self._cold_seconds * forecast.predict_lost_tokens(record) / forecast.num_tokens
+        return self._evictions[record]
+
+    def _relieves_holder(self, record: Record) -> bool:
+        """Return whether a copy would take only free room, while the prefix's holder would evict live conversations."""
+        is_known = record.backlog.max_cached_tokens < math.inf
+        return is_known and self._price_eviction(self._holder) > 0 and self._forecast.predict_eviction(record) is None
 
     def _is_batch_underused(self, record: Record, missed: float) -> bool:
         """Return whether an instance has few responses, even if the part of the prefix that it lacks counts as some."""

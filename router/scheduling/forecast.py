@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvferry.common.protocol.restores import PEER_READ_SECONDS
+from kvferry.router.estimates.caches import Eviction
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.estimates.stalls import predict_end
 from kvferry.router.fleet.records import Record
@@ -246,6 +247,22 @@ class Forecast:
             weight = min(1.0, num_needed / self.profile.output_tokens.value)
             misses += backlog.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)
         return misses
+
+    def predict_eviction(self, record: Record) -> Eviction | None:
+        num_new_tokens = self._count_rest(self.get_hit_ratio(record))
+        return record.cache.predict_eviction(num_new_tokens, record.backlog.max_cached_tokens)
+
+    def predict_lost_tokens(self, record: Record) -> float:
+        """Return the tokens that later requests will recompute because this prompt has taken their room in an instance's cache.
+
+        An evicted prompt that is continued evicts as much again, and so on. If each is continued with probability p, that chain
+        has p / (1 - p) links, which are the odds.
+        """
+        reuse = self.profile.reuse
+        eviction = self.predict_eviction(record) if reuse.has_seen_reuse else None
+        if eviction is None:
+            return 0.0
+        return eviction.num_tokens * reuse.estimate_odds(eviction.used_at, self.num_tokens, self.now)
 
     def predict_cold_seconds(self) -> float:
         """Return the time of the prefill on a typical instance that caches none of the prompt."""

@@ -75,10 +75,14 @@ class LeastCost(PlacementPolicy):
         options = self._list_options(candidates, forecast, shortlists)
         if not options:
             return None
-        options.sort(key=lambda each: (each.num_breaches, each.cost + self.jitter * each.terms.ttft * rng.random()))
+        options.sort(key=lambda each: (each.num_breaches, each.cost + self._draw_jitter(each, rng)))
         best, *others = (Prediction(*each.prediction[:-1], each.terms) for each in options[: 1 + _NUM_RUNNERS_UP])
         fetch = _may_fetch(best.plan, forecast)
         return Choice(best.plan.record, best.decode, fetch, options[0].cost, others, self._explain(options), best)
+
+    def _draw_jitter(self, option: Option, rng: Rng) -> float:
+        """Return a tie-breaker in seconds. It favors the emptier cache, where a conversation has more room to grow."""
+        return self.jitter * option.terms.ttft * (rng.random() + option.prediction.plan.record.cache_fill)
 
     def has_warmed_up(self, profile: Profile) -> bool:
         needed = self.num_warmup_requests
@@ -88,9 +92,12 @@ class LeastCost(PlacementPolicy):
         """Return whether the cost applies.
 
         A pool has no warm-up, because the ``prefix`` rule would hand off every request. Nor have the fixed roles beside one,
-        because that rule counts requests, which cannot be compared with the pool's cost in seconds.
+        because that rule counts requests, which cannot be compared with the pool's cost in seconds. It also ignores evictions,
+        so a full cache ends the warm-up.
         """
-        return self.has_warmed_up(profile) or candidates.is_beside_pool or candidates.has_pool
+        if self.has_warmed_up(profile) or candidates.is_beside_pool or candidates.has_pool:
+            return True
+        return any(each.cache_fill == 1 for each in candidates.prefills)
 
     def list_options(self, candidates: Candidates, forecast: Forecast, offset: float = 0.0) -> list[Option]:
         """Return the promising options. ``offset``, in [0, 1), selects among equally loaded instances."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from operator import itemgetter
 
 from kvferry.router.estimates.batch import BatchReport
+from kvferry.router.estimates.caches import Prefixes
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.estimates.fits import FADE_SECONDS
 from kvferry.router.estimates.steps import learn_steps
@@ -82,6 +83,7 @@ class Scheduler:
             flight.prefill_hit_weight, flight.decode_hit_weight = pricing.weigh_hits(flight.prediction)
         if isinstance(self.policy, LeastCost):
             self._copies.record(looked_up, flight.prediction.plan, now)
+        self.note_prompt(demand.prefixes, flight.num_tokens, flight.pair.key, now)
         if self.outbox is not None:
             self.outbox.follow(flight, now)
         return flight
@@ -114,6 +116,30 @@ class Scheduler:
         choice = Choice(records[prefill], records[decode])
         forecast = self._create_forecast(demand, choice.decode, now)
         return self._dispatch(choice, forecast, now, had_prefills=True, is_mirrored=True)
+
+    def note_prompt(self, prefixes: Prefixes, num_tokens: int, names: Iterable[str], now: float) -> None:
+        """Record that a router has sent a prompt to these instances. What a decode instance evicts is not recomputed."""
+        if not isinstance(self.policy, LeastCost):
+            return
+        records = [self.registry.records[name] for name in names if name in self.registry.records]
+        caches = {}
+        for record in records:
+            if record.instance.role.prefills and record.backlog.max_cached_tokens < math.inf:
+                caches[record.cache] = record.backlog.max_cached_tokens
+        if caches:
+            self.get_profile(records[-1].instance).reuse.add(prefixes, num_tokens, caches, now)
+
+    def drop_evicted(self, hits: Mapping[str, float], prefixes: Prefixes) -> dict[str, float]:
+        """Return the routing history's hits without the parts that later prompts have pushed out of full caches."""
+        kept = {}
+        for name, ratio in hits.items():
+            record = self.registry.records.get(name)
+            max_ratio = 1.0
+            if record and record.cache_fill == 1:
+                max_ratio = record.cache.match(prefixes, record.backlog.max_cached_tokens)
+            if max_ratio:
+                kept[name] = min(ratio, max_ratio)
+        return kept
 
     def note_chosen(self, record: Record) -> None:
         """Record that a router has sent a request to an instance."""

@@ -35,6 +35,8 @@ class Shortlists:
         by_batch = sorted(_sample(decodes, offset), key=self._weigh_batch)
         self.prefills = self._select(prefills, by_queue, self._weigh_queue, health.senders)
         self.decodes = self._select(decodes, by_batch, self._weigh_batch, health.receivers)
+        if forecast.profile.reuse.has_seen_reuse and (roomiest := min(by_queue, key=self._weigh_eviction)) not in self.prefills:
+            self.prefills.append(roomiest)
         if not self._busy.keys().isdisjoint(by_batch):
             self.decodes += [each for each in self._list_calm(by_batch) if each not in self.decodes]
 
@@ -85,6 +87,11 @@ class Shortlists:
         weight = weigh_later_prompts(self._busy.get(record, 0.0), self.load) + STALL_WEIGHT * backlog.responses.stall_price
         queue = backlog.busy_until - self._forecast.now
         return weight * self._seconds + (queue if queue > 0 else 1e-3 * record.load)
+
+    def _weigh_eviction(self, record: Record) -> tuple[float, float]:
+        """Rank an instance by how recently it has used what the prompt would evict, and then by its hit."""
+        eviction = self._forecast.predict_eviction(record)
+        return eviction.used_at if eviction else -math.inf, -self._forecast.get_hit_ratio(record)
 
     def _weigh_batch(self, record: Record) -> float:
         backlog = record.backlog

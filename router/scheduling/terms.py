@@ -15,9 +15,10 @@ class Terms(NamedTuple):
         mixing: The stalls that await it there, or else the prefills that it keeps away.
         stall: The time for which its prefill stalls other responses.
         compute: The wait of later prompts behind its prefill.
-        copy: The prefixes that are evicted by a second copy of its own.
+        copy: The room that a second copy of its prefix takes, which is dearer in a busy pool.
         spreading: A credit for such a copy on an underused instance, to which later requests can follow it.
         transfer: The time that its KV takes from other transfers and from the two engines.
+        eviction: The recomputation of the conversations that its KV pushes out of full caches.
     """
 
     ttft: float = 0.0
@@ -29,3 +30,4 @@ class Terms(NamedTuple):
     copy: float = 0.0
     spreading: float = 0.0
     transfer: float = 0.0
+    eviction: float = 0.0

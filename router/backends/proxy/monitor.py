@@ -29,7 +29,7 @@ from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.engine_cache import EngineCache
-from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Instance, KvFormat, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.ranks import RankLoads
@@ -334,8 +334,8 @@ class ProxyMonitor:
         self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
 
     def _measure_caches(self, capacity_tokens: int) -> float:
-        """Return the tokens that the instance can cache in memory, or infinity if that is unknown, as with SGLang's HiCache."""
-        if self.mirror is None or self.instance.kv_format.engine != VLLM or not capacity_tokens:
+        """Return the tokens that the instance can cache in memory, or infinity if that is unknown."""
+        if self.mirror is None or not capacity_tokens:
             return math.inf
         return max(capacity_tokens, self.measure_store())
 

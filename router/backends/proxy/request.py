@@ -224,8 +224,10 @@ class ProxyRequest(ABC, Generic[B]):
                 self.recording = self._create_recording(pair)
         self.run.position.feedback.follow(self.recording.count_output, is_resumed=self.is_resumed)
         attempt = self._create_attempt(pair)
-        if self._backend.scheduler.outbox is not None:
-            self._backend.scheduler.outbox.add_route(self._prefixes, pair.key, self._ranks, self._backend.clock.now())
+        if (outbox := self._backend.scheduler.outbox) is not None:
+            flight = self.run.position.feedback.flight
+            num_tokens = flight.num_tokens if flight else 0
+            outbox.add_route(self._prefixes, pair.key, self._ranks, self._backend.clock.now(), num_tokens)
         if self.misses and not self.is_resumed:
             name = pair.prefill.name
             self.misses.dispatch(self.model, self._backend.monitors[name], pair.decode.label, self._ranks.get(name))
@@ -329,6 +331,11 @@ class ProxyRequest(ABC, Generic[B]):
                 del hits[name]
         return hits
 
+    def _drop_evicted(self, hits: Mapping[str, float]) -> dict[str, float]:
+        if self._conversation is not None and self._conversation.is_known(hits):
+            self._conversation = None  # The last turn may be evicted, but it is not on the home instances either.
+        return self._backend.scheduler.drop_evicted(hits, self._prefixes)
+
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine = self._backend.engine
         owner = self.call.owner
@@ -340,6 +347,8 @@ class ProxyRequest(ABC, Generic[B]):
             # vLLM may never fetch the KV of a sequence that already has its last token, so such a request gets no hand-off.
             aggregated |= self.recording.has_finished_sequence() and engine != SGLANG
         work = read_stated_work(self.call.path, self.call.body)
+        if not work.num_media:  # The scheduler shortens those hits itself, because the length of media is uncertain.
+            hits = self._drop_evicted(hits)
         demand = Demand(
             self._model,
             hit_ratios=hits,

@@ -44,6 +44,13 @@ _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
 _DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
 _PLAIN_MODE = "null"
+_EXTERNAL_CACHES = (
+    "hicache_storage_backend",
+    "enable_lmcache",
+    "enable_flexkv",
+    "enable_unified_cache_external_linker",
+    "radix_cache_backend",
+)
 _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
 # The other reasons for which /ready returns 503. Only the plug-in tells them apart: a /health during a pause would time out, and
 # leave the instance marked as unhealthy.
@@ -87,6 +94,7 @@ class Monitor(ProxyMonitor):
         self.bootstrap_port = 0
         self.returns_experts = self._has_metrics = False
         self._num_initial_ranks = 1
+        self._has_external_cache = False
         self._publishers: list[str] = []
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
@@ -260,6 +268,7 @@ class Monitor(ProxyMonitor):
         self.has_states = bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")
         self.host_pool = _read_host_pool(info)
+        self._has_external_cache = any(info.get(name) for name in _EXTERNAL_CACHES)
         self.priority_rule = PriorityRule(
             header="x-override-priority",
             is_low_first=bool(info.get("schedule_low_priority_values_first")),
@@ -268,6 +277,16 @@ class Monitor(ProxyMonitor):
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._publishers = self._list_publishers(info)
+
+    def _measure_caches(self, capacity_tokens: int) -> float:
+        if not (self.has_prefix_cache and capacity_tokens):
+            return math.inf
+        spare_ratio = self.host_pool.spare_ratio if self.host_pool else 0.0
+        num_stored = self.measure_store()
+        is_unknown = self._has_external_cache or (self.host_pool is not None and not spare_ratio)
+        if is_unknown and not num_stored:
+            return math.inf
+        return max((1 + spare_ratio) * capacity_tokens, num_stored)
 
     def _check_role(self, mode: str) -> None:
         role = self.instance.role

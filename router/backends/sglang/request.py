@@ -103,7 +103,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if self.call.path in SCORING_PATHS:
             return replace(demand, is_prefill_only=True, prompt_bytes=self.call.size)
         if sibling := self._find_sibling_prefill():
-            return replace(demand, sibling_prefill=sibling, hit_ratios={**hits, sibling: 1.0})
+            return replace(demand, sibling_prefill=sibling, hit_ratios={**demand.hit_ratios, sibling: 1.0})
         if not splits or self._backend.history is None or self.is_resumed:
             return demand
         if self.is_sample or bodies.is_batch(self.call.body):

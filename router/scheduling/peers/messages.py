@@ -44,13 +44,16 @@ class Report(Struct, array_like=True):
 class Route(Struct, array_like=True):
     """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks.
 
-    A flight with media sends one with all of its hashes, and with its own ``number``.
+    A flight with media sends one with all of its hashes, and with its own ``number``. Other routes have the prompt's length
+    in ``num_tokens``, and the prefixes that are too short for the history in ``shorter``.
     """
 
     prefixes: list[tuple[int, float]]
     names: tuple[str, ...]
     ranks: dict[str, int]
     number: int = 0
+    num_tokens: int = 0
+    shorter: list[tuple[int, float]] = []
 
 
 class Batch(Struct):

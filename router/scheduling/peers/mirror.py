@@ -68,6 +68,8 @@ class Mirror:
         for route in batch.routes:
             if route.number in peer.flights:
                 self._scheduler.residency.add_media(peer.flights[route.number], route.prefixes)
+            if route.num_tokens:
+                self._scheduler.note_prompt(route.shorter + route.prefixes, route.num_tokens, route.names, now)
         for report in batch.reports:
             peer.unplaced.pop(report.number, None)
             if report.number in peer.flights:

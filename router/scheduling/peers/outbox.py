@@ -47,12 +47,18 @@ class Outbox:
         self._wake_sender()
 
     def add_route(
-        self, prefixes: Sequence[tuple[int, float]], names: tuple[str, ...], ranks: Mapping[str, int], now: float
+        self,
+        prefixes: Sequence[tuple[int, float]],
+        names: tuple[str, ...],
+        ranks: Mapping[str, int],
+        now: float,
+        num_tokens: int = 0,
     ) -> None:
         """Send an entry of the routing history with the next batch."""
         if prefixes and self._count_message(now):
             longest = [(key, ratio) for key, ratio in prefixes if ratio >= MIN_HIT_RATIO]
-            self._batch.routes.append(Route(longest, names, dict(ranks)))
+            shorter = list(prefixes[: len(prefixes) - len(longest)])
+            self._batch.routes.append(Route(longest, names, dict(ranks), num_tokens=num_tokens, shorter=shorter))
 
     def take(self, now: float) -> Batch:
         batch = self._batch
