@@ -6,7 +6,8 @@ from kvferry.control import Lease
 from kvferry.kvstore.daemon.blocks import slots
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
-from tests.kvstore.daemon.conftest import WORKER, chain
+from tests.kvstore.daemon.conftest import POOL, WORKER, chain
+from tests.workers.conftest import wait_until
 
 
 def test_blocks_are_striped_over_the_ranks_drives_and_survive_a_switch_to_another_model_and_back(
@@ -22,6 +23,7 @@ def test_blocks_are_striped_over_the_ranks_drives_and_survive_a_switch_to_anothe
         worker.wait_for_disk(len(own))
         assert worker.status().disk.room == 24
         worker.close()
+        wait_until(lambda: sidecar.status(POOL).info.worker is None)
     for rank in range(3):
         records = read_records((tmp_path / f"drive{rank}" / "index").read_bytes()[DESCRIPTION_BYTES:])
         assert tuple(record.key for record in records) == keys[2 * rank : 2 * rank + 2]
