@@ -297,7 +297,7 @@ def full_directory_keeps_its_old_keys(withdraw, selection, _):
     selection._num_to_withdraw = 0
 
 
-@_replaces("kvstore.directory.coverage.Coverage.explain", "silent miss")
+@_replaces("kvstore.directory.coverage.Coverage.explain", "needless miss")
 def full_directory_is_not_announced(*_):
     return ""
 

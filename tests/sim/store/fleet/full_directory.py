@@ -41,13 +41,16 @@ async def _check_new_item(world, writer):
     create_item = partial(Item, writer.tenant, writer.place.model)
     name = f"at {world.loop.time()}"
     put_small = partial(world.calls.put, num_blocks=1)
-    await world.run_calls([(writer, put_small, create_item(f"old {number} {name}")) for number in range(_NUM_OLD_VALUES)], 0.0)
+    old_items = [create_item(f"old {number} {name}") for number in range(_NUM_OLD_VALUES)]
+    await world.run_calls([(writer, put_small, each) for each in old_items], 0.0)
     await asyncio.sleep(_SETTLE_SECONDS)
     directory.max_placements = directory.num_placements
     item = create_item(f"new {name}", world.calls.make_tags(9) if world.plan.has_chains else [])
     await world.run_calls([(writer, world.calls.put, item)], 0.0)
     await asyncio.sleep(_MAKE_ROOM_SECONDS)
-    if not any("full" in node.report_error for node in await directory.nodes()):
-        world.violate("silent miss: no sidecar announces that the directory is full")
+    # Another pool may have withdrawn enough keys meanwhile. Then nothing is announced, and nothing may be missing.
+    is_announced = any("full" in node.report_error for node in await directory.nodes())
+    wanted = [item] if is_announced else [item, *old_items]
     readers = [each for each in world.list_clients() if each.owns(item) and each.place != writer.place]
-    await world.run_calls([(each, partial(world.calls.get, media={}), item) for each in readers[:1]], 0.0)
+    get = partial(world.calls.get, media={})
+    await world.run_calls([(reader, get, each) for reader in readers[:1] for each in wanted], 0.0)
