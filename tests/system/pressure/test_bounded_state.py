@@ -94,6 +94,7 @@ async def test_router_memory_stops_growing_once_its_bounded_histories_are_full(t
         "estimates.fits._BATCH_SIZE": 1,
         "admin.latency._BIN_RATIO": 1e9,
         "estimates.fits._NUM_KEPT": 2,
+        "estimates.reuse._MAX_PROMPTS": 4,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
         "misses.history.PromptMemory": partial(PromptMemory, 100),
         "backends.proxy.prefixes.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),

@@ -125,7 +125,7 @@ async def test_decode_rank_lists_its_cached_blocks_to_its_sidecar_only_if_the_pr
     tmp_path, monkeypatch, prefill_block_tokens, num_listed
 ):
     work = Work()
-    work.watch(monkeypatch, Store, "receive", lambda _, wanted: len(wanted.blocks))
+    work.watch(monkeypatch, Store, "receive", lambda _, wanted, *__: len(wanted.blocks))
     layout = replace(CACHE, block_tokens=prefill_block_tokens)
     async with cluster_in(tmp_path) as cluster:
         for name in "pd":
