@@ -200,7 +200,8 @@ class Router:
         except NoWorkersError:
             if not at_zero:
                 raise
-            status, body = 200, {"object": "list", "data": []}
+            status = 200
+            body = {"object": "list", "data": []}
         if status == 200:
             listed = {card["id"] for card in body["data"]}
             for name in sorted(set(at_zero) - listed):
