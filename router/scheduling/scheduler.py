@@ -129,13 +129,16 @@ class Scheduler:
         if caches:
             self.get_profile(records[-1].instance).reuse.add(prefixes, num_tokens, caches, now)
 
-    def drop_evicted(self, hits: Mapping[str, float], prefixes: Prefixes) -> dict[str, float]:
-        """Return the routing history's hits without the parts that later prompts have pushed out of full caches."""
+    def drop_evicted(self, hits: Mapping[str, float], prefixes: Prefixes, with_stores: Collection[str] = ()) -> dict[str, float]:
+        """Return the routing history's hits without the parts that later prompts have pushed out of full caches.
+
+        The instances ``with_stores`` keep their hits, because a store may have on disk what has left its memory.
+        """
         kept = {}
         for name, ratio in hits.items():
             record = self.registry.records.get(name)
             max_ratio = 1.0
-            if record and record.cache_fill == 1:
+            if record and record.cache_fill == 1 and name not in with_stores:
                 max_ratio = record.cache.match(prefixes, record.backlog.max_cached_tokens)
             if max_ratio:
                 kept[name] = min(ratio, max_ratio)

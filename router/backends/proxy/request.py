@@ -334,7 +334,9 @@ class ProxyRequest(ABC, Generic[B]):
     def _drop_evicted(self, hits: Mapping[str, float]) -> dict[str, float]:
         if self._conversation is not None and self._conversation.is_known(hits):
             self._conversation = None  # The last turn may be evicted, but it is not on the home instances either.
-        return self._backend.scheduler.drop_evicted(hits, self._prefixes)
+        monitors = self._backend.monitors
+        with_stores = {name for name in hits if name in monitors and monitors[name].store}
+        return self._backend.scheduler.drop_evicted(hits, self._prefixes, with_stores)
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine = self._backend.engine

@@ -45,3 +45,16 @@ def serve_rounds(roles, num_shared_tokens, rng):
 def test_agents_that_fit_into_both_caches_together_hit(roles, num_shared_tokens):
     hit_ratios = [serve_rounds(roles, num_shared_tokens, Random(seed)) for seed in range(5)]
     assert min(hit_ratios) >= MIN_HIT_RATIO
+
+
+def test_prefix_that_has_left_memory_still_hits_only_on_an_instance_with_a_store():
+    scheduler = create_pool([Role.BOTH])
+    scheduler.registry.records["i0"].backlog.max_cached_tokens = CACHE_TOKENS
+    rng = Random(0)
+    prompts = [hash_prefixes("m", rng.randbytes(2 * CACHE_TOKENS)) for _ in range(6)]
+    for now, prefixes in enumerate(prompts):
+        demand = Demand("m", engine=VLLM, prompt_tokens=CACHE_TOKENS // 2, prefixes=prefixes)
+        scheduler.place(demand, Failures(), now, rng).finish(now + 0.05, 1)
+    hits = {"i0": 1.0}
+    assert scheduler.drop_evicted(hits, prompts[0]) == {}
+    assert scheduler.drop_evicted(hits, prompts[0], with_stores={"i0"}) == hits
