@@ -97,7 +97,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if splits and not (self.is_resumed or registry.serves(self._model, SGLANG) or registry.is_away(self._model)):
             may_be_listed = registry.has_instances(self._model) or registry.serves(ANY_MODEL, SGLANG)
             may_be_listed = may_be_listed or registry.is_absent(self._model)
-            if not may_be_listed and self._model != ANY_MODEL:
+            knows_fleet = bool(registry.records or registry.known_models)  # A new router may find the directory empty.
+            if knows_fleet and not may_be_listed and self._model != ANY_MODEL:
                 raise self._backend.catalog.explain_unknown(self._model)
         demand = replace(self._build_demand(hits, aggregated=needs_plain_server or not splits), needs_handoff=splits)
         if self.call.path in SCORING_PATHS:

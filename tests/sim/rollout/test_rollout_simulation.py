@@ -80,6 +80,11 @@ def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
     assert done.returncode == 0, done.stdout
 
 
+def test_new_router_that_finds_the_directory_empty_does_not_blame_the_client():
+    result = simulate("--seed=833", has_plain_servers=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_rollout_invariants_hold_on_plain_servers():
     """In seed 131, a stream without a trail fails over."""
     done = simulate("--first=120", "--seeds=20", has_plain_servers=True)
