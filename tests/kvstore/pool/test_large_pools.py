@@ -51,8 +51,10 @@ def test_new_pool_and_its_first_request_touch_about_as_many_pages_at_any_size(ev
         serve(BlockPool(num_blocks, policy_of(eviction, num_blocks, 600)), make_keys(0, 1024), 0.0)
         return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
 
-    small, large = (min(count_faults(num_blocks) for _ in range(3)) for num_blocks in (1 << 12, 1 << 22))
-    assert large < small + 100
+    small, large = (min(count_faults(num_blocks) for _ in range(3)) for num_blocks in (1 << 12, 1 << 24))
+    # The request touches about 250 pages of hash tables, which fault only if malloc has not recycled them. One bit for each
+    # block of the large pool would be 512 pages.
+    assert large < small + 400
 
 
 def test_blocks_that_expire_together_are_evicted_over_several_calls():

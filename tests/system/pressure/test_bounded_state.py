@@ -20,6 +20,7 @@ from kvferry.kvstore.eviction.adaptive import Adaptive
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts
+from kvferry.router.estimates.caches import CacheReplay
 from kvferry.router.misses.memory import PromptMemory
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.recent import RecentHashes
@@ -36,7 +37,7 @@ SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, lo
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
 UNSTEADY += ("EntryTable.", "Selection.", "SparseContents.")
 # These fill and empty in turn. Their bounds have tests of their own.
-UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier")
+UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier", "CacheReplay._segments")
 # These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
 UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
@@ -127,6 +128,19 @@ def test_cache_of_recent_block_hashes_exceeds_its_limit_by_at_most_two_insert_ba
         recent.trim()
         assert len(recent.current) + len(recent.previous) <= 100 + 2 * 30
     assert all(map(recent.get, range(2950, 3000)))
+
+
+def test_cache_replay_keeps_only_the_segments_of_the_prompts_that_it_remembers():
+    replay = CacheReplay()
+    for number in range(200):
+        conversation, turn = divmod(number, 4)
+        keys = [0] + [100 * conversation + index for index in range(1, turn + 2)]
+        prefixes = [(key, (index + 1) / len(keys)) for index, key in enumerate(keys)]
+        replay.add(prefixes, 100 * len(keys), 1e9, number)
+    replay.forget(before=195)
+    assert measure([replay])["CacheReplay._segments"] == 1 + 2 * 4
+    replay.forget(before=200)
+    assert not measure([replay])["CacheReplay._segments"]
 
 
 def test_sidecar_memory_stops_growing_once_its_bounded_histories_are_full(start_sidecar, monkeypatch):  # noqa: F811

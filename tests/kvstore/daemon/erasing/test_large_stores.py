@@ -121,10 +121,13 @@ def test_erase_that_outlasts_its_patience_blames_no_held_blocks_while_it_advance
 def test_erase_of_a_tenant_without_blocks_does_not_scan_a_full_store(erase, open_store, record):
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
-    scans = record(NativeTable, "list_keys", lambda _, __, ___, count, *____: count)
+    # The readers of the pool's journal list all blocks after the fill has overrun it. Only they pass no selection.
+    scans = record(NativeTable, "list_keys", lambda _, __, ___, count, *selection: count if selection else 0)
     assert erase([worker.sidecar], "--tenant=nobody")[0] == 0
     assert sum(scans) == 0
     assert worker.status().pool.cached == num_stored
+    assert erase([worker.sidecar], "--tenant=acme")[0] == 0
+    assert sum(scans) > 0
 
 
 def test_erase_of_a_model_evicts_in_pieces_and_checks_no_block_by_itself(erase, open_store, record):
