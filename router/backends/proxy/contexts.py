@@ -55,6 +55,22 @@ def find_too_short(
     return frozenset(names)
 
 
+def find_unready_longer(backend: ProxyBackend[ProxyMonitor], demand: Demand, body: Mapping[str, Any]) -> str | None:
+    """Return an instance that is not ready, has a longer context than the ready ones, and would probably accept the request."""
+    if is_batch(body):
+        demand = _narrow_to_longest(demand, body)
+    ready = [_list_contexts(backend, demand, side) for side in (0, 1)]
+    for name, monitor in backend.monitors.items():
+        instance = monitor.instance
+        context = monitor.max_context_tokens
+        alternatives = ready[instance.role.decodes]
+        if demand.model not in instance.models or not max(alternatives.values(), default=math.inf) < context < math.inf:
+            continue
+        if _estimate_prompt(backend, demand, name) / _PROMPT_MARGIN < context:
+            return name
+    return None
+
+
 def _narrow_to_longest(demand: Demand, body: Mapping[str, Any]) -> Demand:
     """Return a batch's demand with the size of its longest prompt, or of its average one if the batch is too large to parse."""
     prompts = body.get("prompt") or body.get("text") or body["input_ids"]

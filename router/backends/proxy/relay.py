@@ -21,6 +21,7 @@ from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.aborts.responses import build_aborted
 from kvferry.router.backends.proxy.aborts.tracker import OpenRequest
+from kvferry.router.backends.proxy.contexts import is_overflow
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
 from kvferry.router.backends.proxy.keep_alive import KeepAlive
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
@@ -70,6 +71,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     except (InvalidRequestError, EngineError, EngineTimeoutError) as error:
         if request.refusal is None:
             raise
+        if isinstance(error, InvalidRequestError) and is_overflow(request.refusal):
+            request.raise_if_longer_context_is_unready()
         refusal = type(error)(find_message(request.refusal) or error.what, where=error.where)
         if exchange.response.prepared:  # A keep-alive has sent status 200, so the reason goes into an error event.
             raise refusal from None

@@ -9,11 +9,12 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
 
+from kvferry.errors import NoWorkersError
 from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.contexts import find_too_short
+from kvferry.router.backends.proxy.contexts import find_too_short, find_unready_longer
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.recording import TextRecording
 from kvferry.router.backends.proxy.marks import Mark
@@ -150,6 +151,7 @@ class ProxyRequest(ABC, Generic[B]):
         self._conversation: Conversation | None = None
         self._prompt_size: tuple[int, int] | None = None
         self._has_overflowed = False
+        self._demand: Demand | None = None
         self._media = MediaSearch()
         self.run.permit.priority = self._read_priority()
         if call.method == "POST" and only is None:
@@ -166,6 +168,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     async def prepare(self) -> Demand:
         demand = await self._find_demand()
+        self._demand = demand
         too_short = find_too_short(self._backend, demand, self.call.body, has_overflowed=self._has_overflowed)
         if too_short and (self._has_overflowed or self.call.path in GENERATING_PATHS):
             demand = replace(demand, too_short=too_short)
@@ -197,6 +200,12 @@ class ProxyRequest(ABC, Generic[B]):
         if demand is None or demand.only:
             return False
         return name in find_too_short(self._backend, demand, self.call.body, has_overflowed=True)
+
+    def raise_if_longer_context_is_unready(self) -> None:
+        """Raise NoWorkersError, which clients retry, if the request is too long only until some instance is ready again."""
+        if self._demand and (name := find_unready_longer(self._backend, self._demand, self.call.body)):
+            what = "no ready instance has a context that is long enough for the request"
+            raise NoWorkersError(what, why=f"{name} has a longer one, but is not ready", hint="Retry later, or see /ready.")
 
     @abstractmethod
     async def _find_demand(self) -> Demand: ...

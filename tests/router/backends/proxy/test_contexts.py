@@ -28,8 +28,11 @@ class LimitedEngine(StreamingEngine):
 
     num_refused = 0
     num_responses = 0
+    is_down = False
 
     async def handle(self, request):
+        if self.is_down:
+            return web.Response(status=503)
         if request.path == "/v1/models":
             return web.json_response({"data": [{"id": "m", "max_model_len": self.context}]})
         if request.path in PATHS and (await request.text()).count(MARK) > self.context:
@@ -43,8 +46,8 @@ class LimitedEngine(StreamingEngine):
 
 
 @pytest.fixture(params=FLEETS)
-async def fleet(request):
-    """Yield a router's client, and the decode instances with the short context."""
+async def instances(request):
+    """Yield a cluster, and its decode instances by their URLs."""
     kind, members = FLEETS[request.param]
     prefills = []
     decodes = {}
@@ -63,7 +66,14 @@ async def fleet(request):
         )
         records = cluster.router.cluster.registry.records
         await eventually(lambda: sum(each.is_ready for each in records.values()) == len(members), "all are ready")
-        yield cluster.http, [each for each in decodes.values() if each.context == SHORT]
+        yield cluster, decodes
+
+
+@pytest.fixture
+def fleet(instances):
+    """Return a router's client, and the decode instances with the short context."""
+    cluster, decodes = instances
+    return cluster.http, [each for each in decodes.values() if each.context == SHORT]
 
 
 async def send_turns(http, result, **options):
@@ -91,6 +101,25 @@ async def test_underestimated_prompt_gets_the_response_of_the_longest_instance(f
     for response in await send_turns(http, MARK * (LONG + 1)):
         assert response.status_code == 400
         assert str(LONG) in response.json()["message"]
+
+
+@pytest.mark.slow
+async def test_prompt_that_fits_only_an_instance_which_is_down_gets_a_status_that_clients_retry(instances):
+    cluster, decodes = instances
+    [(url, long)] = [(url, each) for url, each in decodes.items() if each.context == LONG]
+    records = cluster.router.cluster.registry.records
+    long.is_down = True
+    await eventually(lambda: not records[url].is_ready, "the router notices the failure")
+    for response in await send_turns(cluster.http, MARK * (SHORT + 1)):
+        assert response.status_code == 503
+        assert "long enough" in response.text
+    for response in await send_turns(cluster.http, f"{MARK}abc" * 4 * LONG):
+        assert response.status_code == 400
+
+    long.is_down = False
+    await eventually(lambda: records[url].is_ready, "the instance is back")
+    for response in await send_turns(cluster.http, MARK * (SHORT + 1)):
+        assert WORDS[-1] in response.text
 
 
 async def test_short_turns_still_use_short_instances(fleet):
