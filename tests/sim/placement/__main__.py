@@ -19,10 +19,12 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
 from kvferry.sim.balancer import LEAST_REQUESTS
+from kvferry.sim.config import Dispatch
 from tests.sim.placement.compare import DEFAULT_POLICY, MAX_RUNS, Comparison, compare
 from tests.sim.placement.draw import TRAITS, add_plain_servers, draw_scenario
 from tests.sim.placement.named import NAMED
 from tests.sim.placement.report import print_comparison, print_summary
+from tests.sim.placement.roles import add_fixed_roles
 from tests.sim.placement.scenario import Scenario
 from tests.sim.placement.working_sets import draw_working_set
 
@@ -54,6 +56,7 @@ def _parse_options() -> argparse.Namespace:
     add("--without", choices=TRAITS, nargs="+", default=[], help="turn off these traits, to find the cause of a loss")
     add("--plain", type=float, default=0.2, help="the share of the seeds whose instances are plain SGLang servers")
     add("--working-sets", type=float, default=0.25, help="the share of the seeds in which agents fill the caches")
+    add("--fixed-roles", type=float, default=0.25, help="the share of the remaining seeds that have fixed roles")
     add("--policy", default=DEFAULT_POLICY, help="the pool's placement policy")
     add("--control", dest="policy", action="store_const", const=LEAST_REQUESTS, help="compare the balancer with itself")
     add("--max-runs", type=int, default=MAX_RUNS, help="how often the pool may run where noise leaves a loss in doubt")
@@ -69,7 +72,10 @@ def _parse_options() -> argparse.Namespace:
 def _draw(options: argparse.Namespace, seed: int) -> Scenario:
     is_working_set = Random(f"is working set {seed}").random() < options.working_sets
     scenario = draw_working_set(seed) if is_working_set else draw_scenario(seed, options.without)
-    return add_plain_servers(scenario, options.plain)
+    scenario = add_plain_servers(scenario, options.plain)
+    if is_working_set or scenario.dispatch is Dispatch.SGLANG:
+        return scenario
+    return add_fixed_roles(scenario, options.fixed_roles)
 
 
 def _replay(options: argparse.Namespace) -> Iterator[Comparison]:

@@ -125,7 +125,7 @@ def compare_goodputs(ours: float, theirs: float) -> float:
 def compare(scenario: Scenario, policy: str = DEFAULT_POLICY, max_runs: int = MAX_RUNS) -> Comparison:
     """Compare a policy with the balancer. With ``least-requests``, the ratios show only noise."""
     started = time.process_time()
-    comparison = Comparison(scenario.name, scenario.cluster.num_pooled, scenario.traits, [], [], 0.0)
+    comparison = Comparison(scenario.name, len(scenario.cluster.roles), scenario.traits, [], [], 0.0)
     rivals = comparison.rivals
     for seed in range(max_runs):
         comparison.pools.append(measure(scenario, build_simulation(scenario, policy, seed), seed))
@@ -166,6 +166,7 @@ def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result
     violations = [f"{each.name} still holds KV or a slot" for each in engines if each.num_used_tokens or each.num_running]
     if scenario.dispatch is Dispatch.SGLANG and (simulation.num_moves or not all(each.is_local for each in outcomes.values())):
         violations.append("KV was handed off between plain servers")
+    is_pool = scenario.cluster.num_pooled == len(engines)  # A fixed role idles beside the other role's queue by design.
     return Result(
         makespan=makespan,
         latency=fmean(each.latency for each in measured),
@@ -176,7 +177,7 @@ def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result
         hit_ratio=sum(each.num_cached_tokens for each in measured) / sum(each.request.num_prompt_tokens for each in measured),
         num_preemptions=sum(each.num_preemptions for each in engines),
         num_tokens=[sum(gap.num_tokens for gap in each.gaps) for each in engines],
-        idling=find_idling(simulation.cluster, list(outcomes.values())),
+        idling=find_idling(simulation.cluster, list(outcomes.values())) if is_pool else None,
         violations=violations,
     )
 

@@ -47,6 +47,10 @@ class Capacity:
         step_seconds = self._cluster.engine.time_step(num_sequences, num_sequences * self._context)
         return self._cluster.num_pooled / (self._prefill_seconds + self._num_steps * step_seconds / num_running)
 
+    def estimate_prefill_share(self, num_open: float) -> float:
+        """Return the part of the fleet's time that prefills take at that rate."""
+        return self._prefill_seconds * self.estimate_rate(num_open) / self._cluster.num_pooled
+
 
 def draw_phase(rng: Random, load: str, cluster: ClusterSpec, requests: Sequence[Request], start: float) -> tuple[Phase, float]:
     """Give requests their times. Also return about when the fleet will have served them."""

@@ -57,7 +57,8 @@ class Scenario:
         engine = cluster.engine
         goals = self.objectives
         lines = [
-            f"{self.name}: {cluster.num_pooled} instances of {self.deployment}, {self.num_routers} router(s)",
+            f"{self.name}: {len(cluster.roles)} instances of {self.deployment}, {self.num_routers} router(s)",
+            f"roles: {cluster.num_prefills} prefill, {cluster.num_decodes} decode, {cluster.num_pooled} both",
             f"traits: {', '.join(self.traits) or 'none'}",
             f"batch: {engine.max_sequences} sequences, {engine.max_batched_tokens} tokens, {engine.max_adapters} adapter(s)",
             f"KV: {engine.kv_tokens} tokens, {cluster.store_tokens} in a store, {cluster.nic_bandwidth * 8e-9:.0f} Gbit/s",

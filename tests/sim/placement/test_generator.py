@@ -8,6 +8,7 @@ from kvferry.sim.balancer import LEAST_REQUESTS, Balancer
 from tests.sim.placement.compare import build_simulation, compare, compare_goodputs, measure
 from tests.sim.placement.draw import draw_scenario
 from tests.sim.placement.named import NAMED
+from tests.sim.placement.roles import add_fixed_roles
 
 
 def test_seed_draws_the_same_valid_requests_each_time(run_seed):
@@ -19,6 +20,16 @@ def test_seed_draws_the_same_valid_requests_each_time(run_seed):
         assert len(each.keys) == each.num_prompt_tokens // engine.block_tokens
         assert each.num_kv_tokens <= engine.kv_tokens
         assert each.max_tokens is None or each.num_output_tokens <= each.max_tokens
+
+
+def test_fixed_roles_change_neither_the_traffic_nor_the_size_of_the_fleet(run_seed):
+    pool = draw_scenario(run_seed)
+    divided = add_fixed_roles(pool, 1)
+    cluster = divided.cluster
+    assert add_fixed_roles(pool, 0) == pool
+    assert divided.phases == pool.phases
+    assert 0 < cluster.num_prefills < len(cluster.roles) == pool.cluster.num_pooled
+    assert {name for name, *_ in cluster.slowdowns + cluster.engines + cluster.cold_starts} <= cluster.roles.keys()
 
 
 @pytest.mark.parametrize(("ours", "theirs", "ratio"), [(0.6, 0.8, 0.75), (0, 0, 1), (0.01, 0.02, 0.98), (0, 0.4, 0.2)])
