@@ -34,6 +34,7 @@ async def test_kv_of_queued_loads_is_freed_when_their_receiver_is_lost(tmp_path,
     monkeypatch.setattr(Turns, "is_empty", False)
     monkeypatch.setattr(Turns, "_is_behind", waits)
     monkeypatch.setattr("kvferry.transfer.exchange.turns._MIN_PART_BYTES", 1)
+    monkeypatch.setattr("kvferry.transfer.exchange.turns._BRIEF_PARTS", 0)  # A brief load has no turn to wait for.
     async with cluster_in(tmp_path) as cluster:
         for name in "pd":
             await cluster.sidecar(name, pool_bytes=1 << 20)
