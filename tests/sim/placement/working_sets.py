@@ -15,11 +15,15 @@ from tests.sim.placement.scenario import WARM_UP, Phase, Scenario, derive_object
 
 RANGES = ("one cache", "half of all", "all caches", "twice all", "more")
 """What a working set fits into."""
+INDEPENDENT = "independent"
+"""The trait of agents that do not wait for each other, so that a router can choose which go first."""
 
 _START = 3.0
 _NUM_WARM_UP_ROUNDS = 3
 _NUM_MEASURED_ROUNDS = 5
 _MAX_AGENTS = 96  # This keeps a run short. The agents then have longer prompts.
+# Each agent is a client of its own. That is as likely as each of the three limits under which one client sends their turns.
+_INDEPENDENT_SHARE = 1 / 4
 
 
 @dataclass(frozen=True)
@@ -103,6 +107,8 @@ def draw_working_set(seed: int) -> Scenario:
     index = rng.randrange(len(RANGES))
     num_tokens = rng.uniform(bounds[index], bounds[index + 1]) * get_cache_tokens(cluster)
     agents = _draw_agents(rng, num_tokens, engine.kv_tokens, num_instances)
+    if Random(f"independent agents {seed}").random() < _INDEPENDENT_SHARE:
+        agents = replace(agents, max_open=agents.number)
     rounds = agents.draw_rounds(rng, _NUM_WARM_UP_ROUNDS + _NUM_MEASURED_ROUNDS, engine.block_tokens)
     scenario = build_scenario(str(seed), deployment, cluster, agents, rounds, _NUM_WARM_UP_ROUNDS)
     return replace(scenario, num_routers=rng.choice((1, 1, 2, 3)))
@@ -144,7 +150,8 @@ def build_scenario(
     phases = [Phase(WARM_UP, warm_up), Phase("closed-loop", measured, note)]
     objectives = derive_objectives(cluster.engine, measured, 3, 3)
     working_set = fit, agents.shared_tokens > 0
-    return Scenario(name, deployment, cluster, phases, objectives, traits=("working-set",), working_set=working_set)
+    traits = ("working-set", INDEPENDENT) if agents.max_open >= agents.number else ("working-set",)
+    return Scenario(name, deployment, cluster, phases, objectives, traits=traits, working_set=working_set)
 
 
 def measure_single_cache(scenario: Scenario) -> float:
