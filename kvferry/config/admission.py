@@ -42,7 +42,8 @@ class AdmissionOptions(MtlsOptions):
     max_backlog: float | None = _duration_option(
         None,
         "Requests wait in the router's fair queue while every prefill instance has this much work ahead of it, or every decode "
-        "batch is full. With a value, no room is kept free for other tenants. 0 or none sends requests on at once.",
+        "batch is full. With a value, no room is kept free for other tenants, and cached sessions do not go first. 0 or none "
+        "sends requests on at once.",
         default_text="2s, and less for a tenant beyond its share",
     )
     ttft_objective: float = _duration_option(

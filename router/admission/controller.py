@@ -14,6 +14,7 @@ from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.on_demand import MAX_START_SECONDS
 from kvferry.router.admission.queue import Entry, TenantQueue
 from kvferry.router.admission.rejections import Cause
+from kvferry.router.admission.sessions import Sessions
 from kvferry.router.admission.shares import Shares
 from kvferry.router.fleet.instances import REFERENCE
 from kvferry.router.scheduling.demand import Demand, has_prompt
@@ -56,6 +57,7 @@ class Controller:
         self._scheduler = scheduler
         self._capacity = Capacity(scheduler, limits)
         self._lanes = Lanes()
+        self._sessions = Sessions(scheduler, self._capacity)
         self._mean_duration = 0.0
         self.on_demand = self._capacity.on_demand
         self.queues = self._lanes.queues
@@ -88,6 +90,9 @@ class Controller:
         demand = entry.demand
         lane = self._capacity.find_lane(demand)
         self._lanes.add(entry, lane, self.limits.weights.get(entry.tenant, 1.0), now)
+        self._sessions.note_arrival(demand, now)
+        entry.is_deferred = self.limits.defers_cold_requests and self._sessions.is_cold(demand)
+        entry.due = math.inf if entry.is_deferred else now
         is_next = lane not in self.queues or not has_prompt(demand)
         may_run = is_next and self._pick([entry], now) is entry
         if may_run and not self.limits.ttft_objective:
@@ -98,6 +103,8 @@ class Controller:
             entry.prefill_seconds = prediction.plan.compute
         if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
             may_run = self._pick([entry], now) is entry
+        if entry.is_deferred:
+            entry.due = self._sessions.find_due(entry, self.queues.get(lane), now)
         self._lanes.enqueue(entry, lane, self.limits.weights, now)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
             return rejection
@@ -128,13 +135,9 @@ class Controller:
 
     def admit_next(self, now: float) -> Entry | None:
         """Move one request from ``waiting`` to ``running`` if there is capacity for it."""
-
-        def rank(entry: Entry) -> tuple[int, bool, float]:
-            shares = self._lanes.shares[entry]
-            return len(shares.running), shares.exceeds_slots(entry.tenant, self._count_slots(entry)), entry.arrived
-
-        picked = filter(None, (self._pick(queue.list_heads(), now) for queue in self.queues.values()))
-        entry = min(picked, key=rank, default=None)
+        entry = self._pick_next(now)
+        while entry and self._defer_if_evicted(entry, now):
+            entry = self._pick_next(now)
         if entry:
             self._start(entry, now)
         return entry
@@ -172,6 +175,7 @@ class Controller:
         """Forget a request in any state."""
         self._capacity.refused.pop(entry, None)
         if entry in self.running:
+            self._sessions.note_end(entry.demand, self.running[entry], now)
             smoothing = _DURATION_SMOOTHING if self._mean_duration else 1.0
             self._mean_duration += smoothing * (now - self.running[entry] - self._mean_duration)
         self._lanes.remove(entry, now)
@@ -205,10 +209,28 @@ class Controller:
         entry.deadline = min(entry.deadline, now + slack + max(0.0, plan.queue - self.limits.backlog_seconds))
         return None
 
+    def _pick_next(self, now: float) -> Entry | None:
+        def rank(entry: Entry) -> tuple[int, bool, float]:
+            shares = self._lanes.shares[entry]
+            return len(shares.running), shares.exceeds_slots(entry.tenant, self._count_slots(entry)), entry.arrived
+
+        picked = filter(None, (self._pick(queue.list_heads(), now) for queue in self.queues.values()))
+        return min(picked, key=rank, default=None)
+
+    def _defer_if_evicted(self, entry: Entry, now: float) -> bool:
+        """Defer a request that has lost its prefix in the queue, and return whether it was. That happens to it only once."""
+        if entry.is_deferred or not (self.limits.defers_cold_requests and self._sessions.has_become_cold(entry.demand)):
+            return False
+        queue = self._lanes.get_queue(entry)
+        entry.is_deferred = True
+        queue.defer(entry, self._sessions.find_due(entry, queue, now))
+        return True
+
     def _pick(self, heads: list[Entry], now: float) -> Entry | None:
         """Return the request that may start now, among the next ones of a lane's tenants in the order of their turns.
 
-        Tenants that hold less than their share of the slots go first. A request is passed over only if it must leave headroom.
+        Tenants that hold less than their share of the slots go first. A request is passed over only if it must leave headroom,
+        or is deferred.
         """
         first = heads[0]
         shares = self._lanes.shares[first]
@@ -219,7 +241,7 @@ class Controller:
         blocked: set[Headroom] = set()
         for entry in _prefer_within_share(heads, shares, num_slots):
             headroom = self._find_headroom(entry, num_slots, now, is_passing=bool(blocked))
-            if headroom in blocked:
+            if headroom in blocked or (now < entry.due and self._sessions.would_thrash(entry.demand, now)):
                 continue
             if not self._capacity.must_wait(entry.demand, headroom, now):
                 return entry

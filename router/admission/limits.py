@@ -32,6 +32,11 @@ class Limits:
         """
         return min(self.max_backlog, self.ttft_objective / 2 or math.inf) or math.inf
 
+    @property
+    def defers_cold_requests(self) -> bool:
+        """Whether cached sessions go first. An explicit backlog restores the order of arrival, and a TTFT objective needs it."""
+        return self.has_headroom and not self.ttft_objective
+
     def scale_ttft(self, num_tokens: int, prefill_seconds: float) -> float:
         """Return a prompt's TTFT objective. If its prefill alone takes longer, the objective bounds only its other delays."""
         objective = self.ttft_objective * max(1.0, num_tokens / self.ttft_objective_tokens)

@@ -1,7 +1,7 @@
 """A request queue that shares prefill tokens between tenants by weight. Pure.
 
 This is start-time fair queueing: the tenant that has been served the fewest tokens goes next, whatever its next request costs.
-Each tenant's requests leave by priority and then in arrival order, so small prompts cannot starve a large one.
+Each tenant's requests leave by priority and then in the order in which they are due, so later ones cannot starve any.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvferry.router.scheduling.demand import Demand
 
 __all__ = ["Entry", "TenantQueue"]
 
-_PRIORITY = attrgetter("priority")
+_ORDER = attrgetter("priority", "due")
 
 
 @dataclass(slots=True, eq=False)
@@ -34,6 +34,7 @@ class Entry:
         has_right_of_way: When it was admitted, its tenant was within its share and another one had waiting requests.
         num_waiting: The requests that it has left behind in the queues of all routers.
         max_backlog: The limit on an instance's queue by which it was admitted, in seconds.
+        due: Requests of its priority that arrive after this time cannot pass it. Unless it ``is_deferred``, that is its arrival.
     """
 
     demand: Demand
@@ -48,6 +49,8 @@ class Entry:
     has_right_of_way: bool = False
     num_waiting: int = 0
     max_backlog: float = math.inf
+    due: float = 0.0
+    is_deferred: bool = False
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""
@@ -90,7 +93,7 @@ class TenantQueue:
         if entry.tenant not in self._flows:
             served = max(self._idle.pop(entry.tenant, 0.0), self._virtual_time)
             self._flows[entry.tenant] = _Flow(self._weights.get(entry.tenant, 1.0), served)
-        insort(self._flows[entry.tenant].entries, entry, key=_PRIORITY)
+        insort(self._flows[entry.tenant].entries, entry, key=_ORDER)
         self._count(entry, 1)
 
     def peek(self) -> Entry:
@@ -112,6 +115,16 @@ class TenantQueue:
         """Return the request that a tenant would be served last, if it has any."""
         flow = self._flows.get(tenant)
         return flow.entries[-1] if flow else None
+
+    def count_requests(self, tenant: str) -> int:
+        return len(self._flows[tenant].entries)
+
+    def defer(self, entry: Entry, due: float) -> None:
+        """Move a request back among those of its tenant."""
+        entries = self._flows[entry.tenant].entries
+        entries.remove(entry)
+        entry.due = due
+        insort(entries, entry, key=_ORDER)
 
     def list_next(self, num_entries: int) -> list[Entry]:
         """Return the first requests in the order in which they would be served if no others arrived."""
@@ -155,7 +168,7 @@ class TenantQueue:
     def predict_seconds_ahead(self, entry: Entry) -> float:
         """Return the prefill time of the queued requests that precede ``entry``, which is its tenant's newest."""
         own = self._flows[entry.tenant]
-        less_urgent = takewhile(lambda each: each.priority > entry.priority, reversed(own.entries))
+        less_urgent = takewhile(lambda each: _ORDER(each) > _ORDER(entry), reversed(own.entries))
         num_behind = entry.cost + sum(each.cost for each in less_urgent)
         start = own.served + (own.queued - num_behind / own.weight)
         ahead = 0.0

@@ -51,6 +51,10 @@ class Reuse:
         if next(iter(self._numbers.values())) <= number - _MAX_PROMPTS:
             self._numbers.popitem(last=False)
 
+    def match_earlier_turn(self, prefixes: Prefixes) -> float:
+        """Return the fraction of a prompt that the one which it would continue covers, or 0 if there is none."""
+        return next((end for key, end in reversed(prefixes) if key in self._numbers), 0.0)
+
     @property
     def has_seen_reuse(self) -> bool:
         return self._mean_pause.value > 0

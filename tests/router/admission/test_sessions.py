@@ -1,0 +1,169 @@
+"""Cached sessions go on before cold requests start, and none of those starves."""
+
+from random import Random
+
+import pytest
+
+from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.types import Role
+from tests.router.scheduling.pooled import create_pool
+
+SESSION_TOKENS = 8000
+NEW_TOKENS = 5
+NUM_CACHED = 4
+TICK_SECONDS = 0.05
+
+
+class Instance:
+    """One instance whose cache is full of sessions. They never end, and at least one of them is always running."""
+
+    def __init__(self, **limits):
+        self.now = 0.0
+        self.scheduler = create_pool([Role.BOTH])
+        self.scheduler.registry.records["i0"].backlog.max_cached_tokens = (NUM_CACHED + 0.5) * SESSION_TOKENS
+        self.controller = Controller(self.scheduler, Limits(**limits))
+        self.started_at = {}
+        self._rng = Random(0)
+        self._history = RoutingHistory()
+        self._flights = {}
+        self._prompts = {}
+        self._turns = [self.send() for _ in range(NUM_CACHED)]
+        self.run(1.0)
+
+    def send(self, num_tokens=SESSION_TOKENS, earlier=b"", tenant="", **fields):
+        prompt = earlier + self._rng.randbytes(num_tokens)
+        prefixes = hash_prefixes("m", prompt)
+        hits = self.scheduler.drop_evicted(self._history.match(prefixes), prefixes)
+        demand = Demand("m", engine=VLLM, prompt_tokens=len(prompt), prefixes=prefixes, hit_ratios=hits)
+        entry = Entry(demand, tenant, self.now, **fields)
+        self._prompts[entry] = prompt
+        assert self.controller.submit(entry, self.now) is None
+        if entry in self.controller.running:
+            self._place(entry)
+        return entry
+
+    def run(self, seconds):
+        """In each tick, one session ends its turn and sends the next. Other requests take one tick."""
+        for _ in range(round(seconds / TICK_SECONDS)):
+            self.now += TICK_SECONDS
+            for entry in [each for each in self._flights if each not in self._turns]:
+                self._finish(entry)
+            if turn := next((each for each in self._turns if each in self._flights), None):
+                self._finish(turn)
+                self._turns.remove(turn)
+                self._turns.append(self.send(NEW_TOKENS, self._prompts[turn]))
+            self.admit()
+
+    def end_sessions(self, num_left):
+        while len(self._turns) > num_left:
+            self._finish(self._turns.pop())
+
+    @property
+    def oldest_prompt(self):
+        return self._prompts[self._turns[0]]
+
+    def evict_all(self):
+        """Let another router fill the cache."""
+        for _ in range(NUM_CACHED + 2):
+            prefixes = hash_prefixes("m", self._rng.randbytes(SESSION_TOKENS))
+            self.scheduler.note_prompt(prefixes, SESSION_TOKENS, ["i0"], self.now)
+
+    def admit(self):
+        while entry := self.controller.admit_next(self.now):
+            self._place(entry)
+
+    def predict_seconds(self, entry):
+        return self.scheduler.estimate(entry.demand, self.now).plan.compute
+
+    def _place(self, entry):
+        flight = self.scheduler.place(entry.demand, Failures(), self.now, self._rng)
+        flight.first_token(self.now)
+        self._history.record(entry.demand.prefixes, ("i0",))
+        self._flights[entry] = flight
+        self.started_at[entry] = self.now
+
+    def _finish(self, entry):
+        self._flights.pop(entry).finish(self.now, 1)
+        self.controller.release(entry, self.now)
+
+
+def test_cold_request_waits_while_cached_sessions_go_on():
+    instance = Instance()
+    cold = instance.send()
+    num_started = len(instance.started_at)
+    instance.run(3 * TICK_SECONDS)
+    assert list(instance.controller.waiting) == [cold]
+    assert len(instance.started_at) == num_started + 3
+
+
+@pytest.mark.parametrize("num_cold", [1, 10])
+def test_endless_sessions_starve_no_cold_request(num_cold):
+    instance = Instance()
+    entries = [instance.send() for _ in range(num_cold)]
+    seconds = instance.predict_seconds(entries[0]) * 1.01  # The sessions' prompts have grown a little.
+    instance.run(4 * num_cold * seconds + 2 * TICK_SECONDS)
+    starts = [instance.started_at[each] for each in entries]
+    assert starts == sorted(starts)
+    for position, entry in enumerate(entries, 1):
+        assert 0 < instance.started_at[entry] - entry.arrived <= 4 * position * seconds + 2 * TICK_SECONDS
+
+
+def test_idle_instance_takes_a_cold_request_at_once():
+    instance = Instance()
+    cold = instance.send()
+    instance.end_sessions(num_left=0)
+    instance.admit()
+    assert instance.started_at[cold] == cold.arrived
+
+
+def test_sessions_that_have_ended_are_not_protected():
+    instance = Instance()
+    instance.end_sessions(num_left=2)
+    instance.run(20 * TICK_SECONDS)
+    assert instance.send() in instance.controller.running
+
+
+def test_short_prompt_passes_a_deferred_one():
+    instance = Instance()
+    cold = instance.send()
+    short = instance.send(NEW_TOKENS)
+    instance.admit()
+    assert short in instance.controller.running
+    assert cold in instance.controller.waiting
+
+
+def test_deferral_does_not_depend_on_the_queue_of_another_tenant_or_of_a_lower_priority():
+    instance = Instance()
+    first, *_, last = (instance.send() for _ in range(10))
+    assert last.due > first.due
+    assert instance.send(tenant="other").due == instance.send(priority=-1).due == first.due
+
+
+def test_deferral_leaves_half_of_the_time_until_a_deadline():
+    instance = Instance()
+    cold = instance.send(deadline=instance.now + 4 * TICK_SECONDS)
+    instance.run(3 * TICK_SECONDS)
+    assert cold in instance.started_at
+
+
+@pytest.mark.parametrize("limits", [{"has_headroom": False}, {"ttft_objective": 100.0}], ids=["--max-backlog", "objective"])
+def test_operator_can_keep_the_order_of_arrival(limits):
+    instance = Instance(**limits)
+    assert instance.send() in instance.controller.running
+
+
+def test_turn_that_is_evicted_in_the_queue_is_deferred_and_then_served():
+    instance = Instance()
+    instance.controller.limits = Limits(max_requests=NUM_CACHED, max_queue=10)
+    cached = instance.send(NEW_TOKENS, earlier=instance.oldest_prompt)
+    assert cached in instance.controller.waiting
+    assert not cached.is_deferred
+    instance.evict_all()
+    instance.controller.limits = Limits()
+    instance.admit()
+    assert cached in instance.controller.waiting
+    instance.run(4 * 2 * instance.predict_seconds(instance.send()) + 2 * TICK_SECONDS)
+    assert cached in instance.started_at
