@@ -10,7 +10,14 @@ from kvferry.router.admission.lanes import Lane
 from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.on_demand import OnDemand
 from kvferry.router.admission.queue import Entry
-from kvferry.router.admission.room import awaits_first_timing, exceeds_slow_start, has_decode_room, has_prefill_room
+from kvferry.router.admission.room import (
+    Room,
+    awaits_first_timing,
+    exceeds_slow_start,
+    has_room,
+    measure_decode_room,
+    measure_prefill_room,
+)
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand, has_prompt
@@ -60,34 +67,34 @@ class Capacity:
         """Return whether a decode instance has room. Without any, placement waits for one or names what is missing."""
         num_prefills = len(self._scheduler.registry.list_ready(demand.model, demand.engine, side=0))
 
-        def has_room(record: Record) -> bool:
+        def measure(record: Record) -> Room:
             profile = self._scheduler.get_profile(record.instance)
-            return has_decode_room(record, profile, self.num_routers, num_prefills=num_prefills, leaves_headroom=headroom.decode)
+            return measure_decode_room(record, profile, num_prefills=num_prefills, leaves_headroom=headroom.decode)
 
         if next(self.list_decodes(demand), None):
-            return any(map(has_room, self.list_decodes(demand)))
+            return has_room(map(measure, self.list_decodes(demand)), self.num_routers)
         unready = self._scheduler.registry.find_standalone(demand.model, demand.engine)
         recent = [each for each in unready if now - each.batch.worked_at < _UNREADY_SECONDS]
-        return not recent or any(map(has_room, recent))
+        return not recent or has_room(map(measure, recent), self.num_routers)
 
     def _can_prefill(self, demand: Demand, headroom: Headroom, best: Prediction | None, now: float) -> bool:
         """Return whether an instance has room for the prefill. ``best`` is the best option, if that is already known."""
 
-        def has_room(record: Record) -> bool:
+        def measure(record: Record) -> Room:
             profile = self._scheduler.get_profile(record.instance)
             if self.limits.has_headroom and exceeds_slow_start(record, profile, now):
-                return False
+                return Room(is_free=False)
             max_seconds = self.limits.backlog_seconds
             if self.limits.has_headroom and not profile.prefill.num_samples:
                 max_seconds /= 2  # The first guess may be too low, and a slow start sees no prefill that does not stream.
-            return has_prefill_room(record, profile, max_seconds, self.num_routers, now, leaves_headroom=headroom.prefill)
+            return measure_prefill_room(record, profile, max_seconds, now, leaves_headroom=headroom.prefill)
 
-        if any(map(has_room, self._list_unprotected(demand))):
+        if has_room(map(measure, self._list_unprotected(demand)), self.num_routers):
             return True
         if not self._may_prefill_elsewhere(demand):
             return False
         best = best or self.predict(demand, now)
-        return best is None or has_room(best.plan.record)
+        return best is None or has_room([measure(best.plan.record)], self.num_routers)
 
     def _is_protected(self, record: Record) -> bool:
         """Return whether placement may keep any number of prompts off a pooled instance, whose queue is then not free.

@@ -8,6 +8,8 @@ a sixteenth of the decode batch, and smaller prefill batches of short prompts.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
@@ -29,18 +31,39 @@ _MAX_BATCHES = 2
 _MAX_SLOW_START_REQUESTS = 128
 
 
-def has_prefill_room(
-    record: Record, profile: Profile, max_seconds: float, num_routers: int, now: float, *, leaves_headroom: bool
-) -> bool:
-    """Return whether an instance has less than ``max_seconds`` of prefill ahead of it."""
+class Room(NamedTuple):
+    """Whether an instance can take a request. If not, ``own`` is how much of its ``limit`` this router's requests take."""
+
+    is_free: bool
+    own: float = 0.0
+    limit: float = 0.0
+
+
+def has_room(rooms: Iterable[Room], num_routers: int) -> bool:
+    """Return whether any of some instances is free, or this router holds less than its part of them all.
+
+    A router sees the end of its own requests first, and would keep all room. So the others may always take their part. That is
+    no part of each instance, because placement would send the request elsewhere, and the part would never be used up.
+    """
+    own = 0.0
+    limit = 0.0
+    for room in rooms:
+        if room.is_free:
+            return True
+        own += room.own
+        limit += room.limit
+    return own < limit / max(2, num_routers)
+
+
+def measure_prefill_room(record: Record, profile: Profile, max_seconds: float, now: float, *, leaves_headroom: bool) -> Room:
+    """Return an instance's room in seconds. It is free with less than ``max_seconds`` of prefill ahead of it."""
     if leaves_headroom:
         max_seconds = min(max_seconds, _HEADROOM_LATENCIES * profile.min_prefill_latency, _MAX_HEADROOM_BACKLOG_SECONDS)
     seconds = record.backlog.busy_until - now
     if record.load < _MIN_LOAD * record.num_ranks or seconds < max_seconds:
-        return True
-    # Another router may always be first to refill the queue, or leave no headroom. So each may always take its part.
+        return Room(is_free=True)
     own_seconds = seconds - record.backlog.get_mirrored_seconds(now)
-    return own_seconds < max_seconds / max(2, num_routers)
+    return Room(is_free=False, own=own_seconds, limit=max_seconds)
 
 
 def awaits_first_timing(profile: Profile) -> bool:
@@ -63,13 +86,13 @@ def exceeds_slow_start(record: Record, profile: Profile, now: float) -> bool:
     return record.backlog.num_prefills >= max_prefills
 
 
-def has_decode_room(record: Record, profile: Profile, num_routers: int, *, num_prefills: int, leaves_headroom: bool) -> bool:
-    """Return whether an instance is likely to have a free slot when a request that starts now has its KV."""
+def measure_decode_room(record: Record, profile: Profile, *, num_prefills: int, leaves_headroom: bool) -> Room:
+    """Return an instance's room in requests. It is free if it is likely to have a slot when one that starts now has its KV."""
     backlog = record.backlog
     num_requests = backlog.num_decodes + backlog.num_foreign
     # Responses that wait for an adapter slot take no room, and the engine must see those that can pass them.
     if not num_requests or record.batch.num_slots == math.inf or count_adapters(record) > record.batch.max_adapters:
-        return True
+        return Room(is_free=True)
     # These many sequences of the present sizes fill it. Rounding keeps a number of batch slots whole.
     occupancy = measure_occupancy(record, profile)
     num_slots = max(1.0, round(occupancy.num_sequences / occupancy.measure_fill(), 3))
@@ -85,9 +108,8 @@ def has_decode_room(record: Record, profile: Profile, num_routers: int, *, num_p
     max_requests = limit / mean_samples
     if backlog.responses.num_extra_samples >= 1 and not leaves_headroom:  # Samples free their slots before their request ends.
         max_requests = round(max_requests) + 1
-    # A router sees the end of its own requests first, and would keep all slots. So the others may always take their part.
     num_own = backlog.num_decodes - backlog.num_mirrored_decodes
-    return num_requests < round(max_requests, 3) or num_own < max_requests / max(2, num_routers)
+    return Room(num_requests < round(max_requests, 3), num_own, max_requests)
 
 
 def _count_arriving(num_slots: float, record: Record, profile: Profile) -> float:

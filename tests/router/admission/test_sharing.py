@@ -119,6 +119,28 @@ def test_router_gets_its_part_of_a_batch_that_another_keeps_full():
     assert len(fleet.flights) == 10
 
 
+def test_new_instance_that_another_router_has_filled_admits_no_flood_to_the_others():
+    fleet = Fleet(16, 16, 16)
+    fleet.controller.num_routers = 2
+    fleet.decodes[0].backlog.num_foreign = 40
+    fleet.send(count=100)
+    assert [each.load for each in fleet.decodes] == [0, 16, 16]
+
+
+@pytest.mark.parametrize(("num_own", "is_admitted"), [(0, True), (2, False)])
+def test_router_gets_its_part_of_all_prefill_queues_and_not_of_each(num_own, is_admitted):
+    fleet = Fleet(16, 16)
+    fleet.controller.num_routers = 2
+    fleet.profile.num_requests = 1000
+    fleet.prefill_choice = fleet.prefills[1]  # As for its cached prefix.
+    demand = Demand("m", prompt_tokens=50_000, engine=VLLM)
+    for _ in range(num_own):
+        fleet.place(demand, Failures(excluded={"m-prefill-0"}), NOW, Random(0))
+    for name in ("m-prefill-0", "m-prefill-1") * 2:
+        fleet.adopt(demand, name, "m-decode-0", NOW)
+    assert fleet.admits() is is_admitted
+
+
 def test_ever_more_urgent_requests_at_most_double_the_load_and_wait_in_order_of_priority():
     fleet = Fleet(4)
     entries = [fleet.send(priority=-number) for number in range(20)]
