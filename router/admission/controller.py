@@ -91,8 +91,8 @@ class Controller:
         lane = self._capacity.find_lane(demand)
         self._lanes.add(entry, lane, self.limits.weights.get(entry.tenant, 1.0), now)
         self._sessions.note_arrival(demand, now)
-        entry.is_deferred = self.limits.defers_cold_requests and self._sessions.is_cold(demand)
-        entry.due = math.inf if entry.is_deferred else now
+        is_deferred = self.limits.defers_cold_requests and self._sessions.is_cold(demand)
+        entry.due = math.inf if is_deferred else now
         is_next = lane not in self.queues or not has_prompt(demand)
         may_run = is_next and self._pick([entry], now) is entry
         if may_run and not self.limits.ttft_objective:
@@ -103,8 +103,10 @@ class Controller:
             entry.prefill_seconds = prediction.plan.compute
         if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
             may_run = self._pick([entry], now) is entry
-        if entry.is_deferred:
+        if is_deferred:
             entry.due = self._sessions.find_due(entry, self.queues.get(lane), now)
+        elif self.limits.defers_cold_requests:
+            entry.is_resident = self._sessions.is_resident(demand)
         self._lanes.enqueue(entry, lane, self.limits.weights, now)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
             return rejection
@@ -219,10 +221,10 @@ class Controller:
 
     def _defer_if_evicted(self, entry: Entry, now: float) -> bool:
         """Defer a request that has lost its prefix in the queue, and return whether it was. That happens to it only once."""
-        if entry.is_deferred or not (self.limits.defers_cold_requests and self._sessions.has_become_cold(entry.demand)):
+        if not (entry.is_resident and self._sessions.is_evicted(entry.demand)):
             return False
         queue = self._lanes.get_queue(entry)
-        entry.is_deferred = True
+        entry.is_resident = False
         queue.defer(entry, self._sessions.find_due(entry, queue, now))
         return True
 

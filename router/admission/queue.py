@@ -34,7 +34,8 @@ class Entry:
         has_right_of_way: When it was admitted, its tenant was within its share and another one had waiting requests.
         num_waiting: The requests that it has left behind in the queues of all routers.
         max_backlog: The limit on an instance's queue by which it was admitted, in seconds.
-        due: Requests of its priority that arrive after this time cannot pass it. Unless it ``is_deferred``, that is its arrival.
+        due: Requests of its priority that arrive after this time cannot pass it. Unless it is deferred, that is its arrival.
+        is_resident: Its prefix was in memory when it arrived. If that is evicted while it waits, it is deferred after all.
     """
 
     demand: Demand
@@ -50,7 +51,7 @@ class Entry:
     num_waiting: int = 0
     max_backlog: float = math.inf
     due: float = 0.0
-    is_deferred: bool = False
+    is_resident: bool = False
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""

@@ -25,8 +25,8 @@ from kvferry.router.scheduling.scheduler import Scheduler
 
 # A cold request is due after this many times as long as it would wait in the order of arrival, with nothing cached.
 _MAX_SLOWDOWN = 4
-# Most turns are within this factor of the mean, in time and in size.
-_SPREAD = 2
+# Of exponentially distributed periods and sizes of turns, 95% are within this factor of their mean.
+_SPREAD = 3
 _MAX_TURNS = 8192
 
 
@@ -112,9 +112,12 @@ class Sessions:
         earlier_ratio = profile.reuse.match_earlier_turn(demand.prefixes)
         return not earlier_ratio or hit_ratio < MIN_FULL_HIT_RATIO * earlier_ratio
 
-    def has_become_cold(self, demand: Demand) -> bool:
-        """Return whether a request that has waited is cold with what is left of its hits."""
-        hits = self._scheduler.drop_evicted(demand.refresh_hits().hit_ratios, demand.prefixes, demand.stored_ratios)
+    def is_resident(self, demand: Demand) -> bool:
+        return self._find_instance(demand) is not None and not self.is_evicted(demand)
+
+    def is_evicted(self, demand: Demand) -> bool:
+        """Return whether a request is cold with only those of its hits that are still in memory."""
+        hits = self._scheduler.drop_evicted(demand.refresh_hits().hit_ratios, demand.prefixes)
         return self.is_cold(replace(demand, hit_ratios=hits))
 
     def find_due(self, entry: Entry, queue: TenantQueue | None, now: float) -> float:
@@ -144,12 +147,8 @@ class Sessions:
             return False
         num_tokens = _count_tokens(demand, profile)
         live_since = now - _SPREAD * turns.period.value
-        for each in self._capacity.list_prefills(demand):
-            num_new_tokens = num_tokens * (1 - demand.hit_ratios.get(each.instance.name, 0.0))
-            eviction = each.cache.predict_eviction(num_new_tokens, each.backlog.max_cached_tokens)
-            if not each.load or eviction is None or eviction.used_at < live_since:
-                return False
-        return True
+        records = self._capacity.list_prefills(demand)
+        return all(each.load and _predict_victim_time(each, demand, num_tokens) >= live_since for each in records)
 
     def _find_instance(self, demand: Demand) -> Record | None:
         """Return an instance that stands for all of a request's, or None if sessions cannot be followed there."""
@@ -160,6 +159,14 @@ class Sessions:
         if profile not in self._turns:
             self._turns[profile] = _Turns()
         return self._turns[profile]
+
+
+def _predict_victim_time(record: Record, demand: Demand, num_tokens: float) -> float:
+    """Return when the newest tokens that a prompt would evict were last used, or minus infinity if it fits."""
+    max_tokens = record.backlog.max_cached_tokens
+    hit_ratio = record.cache.match(demand.prefixes, max_tokens)  # The hits of its lookup may be gone.
+    eviction = record.cache.predict_eviction((1 - hit_ratio) * num_tokens, max_tokens)
+    return eviction.used_at if eviction else -math.inf
 
 
 def _count_tokens(demand: Demand, profile: Profile) -> float:

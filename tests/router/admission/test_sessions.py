@@ -33,11 +33,14 @@ class Instance:
         self._turns = [self.send() for _ in range(NUM_CACHED)]
         self.run(1.0)
 
-    def send(self, num_tokens=SESSION_TOKENS, earlier=b"", tenant="", **fields):
+    def send(self, num_tokens=SESSION_TOKENS, earlier=b"", tenant="", stored_ratio=0.0, **fields):
         prompt = earlier + self._rng.randbytes(num_tokens)
         prefixes = hash_prefixes("m", prompt)
         hits = self.scheduler.drop_evicted(self._history.match(prefixes), prefixes)
-        demand = Demand("m", engine=VLLM, prompt_tokens=len(prompt), prefixes=prefixes, hit_ratios=hits)
+        stored = {"i0": stored_ratio} if stored_ratio else {}
+        demand = Demand(
+            "m", engine=VLLM, prompt_tokens=len(prompt), prefixes=prefixes, hit_ratios=hits | stored, stored_ratios=stored
+        )
         entry = Entry(demand, tenant, self.now, **fields)
         self._prompts[entry] = prompt
         assert self.controller.submit(entry, self.now) is None
@@ -122,7 +125,7 @@ def test_idle_instance_takes_a_cold_request_at_once():
 def test_sessions_that_have_ended_are_not_protected():
     instance = Instance()
     instance.end_sessions(num_left=2)
-    instance.run(20 * TICK_SECONDS)
+    instance.run(30 * TICK_SECONDS)
     assert instance.send() in instance.controller.running
 
 
@@ -155,15 +158,27 @@ def test_operator_can_keep_the_order_of_arrival(limits):
     assert instance.send() in instance.controller.running
 
 
-def test_turn_that_is_evicted_in_the_queue_is_deferred_and_then_served():
+@pytest.mark.parametrize("has_store", [False, True])
+def test_turn_that_is_evicted_in_the_queue_is_deferred_and_then_served(has_store):
     instance = Instance()
     instance.controller.limits = Limits(max_requests=NUM_CACHED, max_queue=10)
-    cached = instance.send(NEW_TOKENS, earlier=instance.oldest_prompt)
+    cached = instance.send(NEW_TOKENS, earlier=instance.oldest_prompt, stored_ratio=0.99 * has_store)
     assert cached in instance.controller.waiting
-    assert not cached.is_deferred
+    assert cached.due == cached.arrived
     instance.evict_all()
     instance.controller.limits = Limits()
     instance.admit()
     assert cached in instance.controller.waiting
     instance.run(4 * 2 * instance.predict_seconds(instance.send()) + 2 * TICK_SECONDS)
     assert cached in instance.started_at
+
+
+def test_turn_whose_prefix_is_on_disk_is_not_deferred():
+    instance = Instance()
+    instance.controller.limits = Limits(max_requests=NUM_CACHED, max_queue=10)
+    instance.evict_all()
+    stored = instance.send(NEW_TOKENS, earlier=instance.oldest_prompt, stored_ratio=0.99)
+    assert stored in instance.controller.waiting
+    instance.controller.limits = Limits()
+    instance.admit()
+    assert stored in instance.controller.running
