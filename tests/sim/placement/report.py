@@ -9,7 +9,7 @@ from statistics import fmean, median
 import numpy as np
 
 from tests.sim.placement.compare import LOSS, RATIOS, Comparison, Result
-from tests.sim.placement.working_sets import RANGES
+from tests.sim.placement.working_sets import EXCESSIVE_RANGES, INDEPENDENT, RANGES
 
 _PERCENTILES = {"min": 0, "p1": 1, "p5": 5, "p25": 25, "median": 50, "p75": 75, "p95": 95, "max": 100}
 _HEAVY_LOSS = 0.85
@@ -64,13 +64,21 @@ def _print_working_sets(comparisons: Sequence[Comparison]) -> None:
     _print_row("", ["shared ", *RATIOS, "pool", "balancer", "one cache", "seeds"])
     for fit, is_shared in product(RANGES, (False, True)):
         group = [each for each in comparisons if each.working_set == (fit, is_shared)]
-        if not group:
-            continue
-        ratios = [fmean(each.ratios[name] for each in group) for name in RATIOS]
-        pool_hits = fmean(_average_hits(each.pools) for each in group)
-        rival_hits = fmean(_average_hits(each.rivals) for each in group)
-        single_hits = fmean(each.single_hit_ratio for each in group)
-        _print_row(fit, ["yes" if is_shared else "no", *ratios, pool_hits, rival_hits, single_hits, len(group)])
+        _print_means(fit, "yes" if is_shared else "no", group)
+    print("The same for all that do not fit, by whether the agents are independent clients:")
+    excessive = [each for each in comparisons if each.working_set and each.working_set[0] in EXCESSIVE_RANGES]
+    _print_means("independent", "any", [each for each in excessive if INDEPENDENT in each.traits])
+    _print_means("in rotation", "any", [each for each in excessive if INDEPENDENT not in each.traits])
+
+
+def _print_means(label: str, shared: str, group: Sequence[Comparison]) -> None:
+    if not group:
+        return
+    ratios = [fmean(each.ratios[name] for each in group) for name in RATIOS]
+    pool_hits = fmean(_average_hits(each.pools) for each in group)
+    rival_hits = fmean(_average_hits(each.rivals) for each in group)
+    single_hits = fmean(each.single_hit_ratio for each in group)
+    _print_row(label, [shared, *ratios, pool_hits, rival_hits, single_hits, len(group)])
 
 
 def _average_hits(results: Sequence[Result]) -> float:

@@ -15,6 +15,7 @@ from tests.sim.placement.scenario import WARM_UP, Phase, Scenario, derive_object
 
 RANGES = ("one cache", "half of all", "all caches", "twice all", "more")
 """What a working set fits into."""
+EXCESSIVE_RANGES = RANGES[-2:]
 INDEPENDENT = "independent"
 """The trait of agents that do not wait for each other, so that a router can choose which go first."""
 
