@@ -801,7 +801,24 @@ RENAMED_MEMBERS: dict[str, _Members] = {
         }
     },
     "kvferry.kvstore.daemon.transfers.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
-    "kvferry.kvstore.daemon.blocks.ledger": {"Quarantines": {"tell": "log_new"}},
+    "kvferry.kvstore.daemon.blocks.catalog": {"Catalog": {"find_heads": "kvferry._released.value_listing:find_heads"}},
+    "kvferry.kvstore.daemon.blocks.ledger": {
+        "GrantLedger": {"create": "kvferry._released.sidecar_methods:create"},
+        "Quarantines": {"tell": "log_new"},
+    },
+    "kvferry.kvstore.daemon.blocks.slots": {"SlotBuffers": {"wait_until_free": "kvferry._released.disk_methods:wait_until_free"}},
+    "kvferry.kvstore.daemon.blocks.store": {
+        "Store": {
+            name: f"kvferry._released.sidecar_methods:{name}"
+            for name in ("counting", "is_quarantined", "layers_in", "renew", "stored_prompts")
+        }
+    },
+    "kvferry.kvstore.daemon.fabric": {"FabricMonitor": {"diagnose": "kvferry._released.sidecar_methods:diagnose"}},
+    "kvferry.kvstore.daemon.links.port_activity": {
+        "ByteCounts": {"compute_cross_rate": "kvferry._released.sidecar_methods:compute_cross_rate"}
+    },
+    "kvferry.kvstore.daemon.membership.announcer": {"Announcer": {"changed": "kvferry._released.sidecar_methods:changed"}},
+    "kvferry.kvstore.daemon.tiers.objects": {"ObjectTier": {"read_run": "kvferry._released.shards.bucket:read_run"}},
     "kvferry.kvstore.daemon.tiers.disk": {"DiskTier": {"evict": "kvferry._released.disk_methods:evict_from_tier"}},
     "kvferry.kvstore.daemon.tiers.disk_blocks": {
         "DiskBlocks": {

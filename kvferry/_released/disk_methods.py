@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
+from kvferry.kvstore.daemon.blocks.slots import SlotBuffers
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
@@ -51,4 +52,10 @@ async def evict_from_blocks(self: DiskBlocks, digits: str) -> int:
 
 async def buffers_free(self: DiskBlocks) -> None:
     """Wait until no thread uses an I/O buffer. The reads of an aborted restore may still do so after it has returned."""
-    await in_own_thread(self._buffers.wait_until_free)
+    await in_own_thread(lambda: wait_until_free(self._buffers))
+
+
+def wait_until_free(self: SlotBuffers) -> None:
+    """Block until every I/O buffer that was lent to a thread has been returned."""
+    with self._returned:
+        self._returned.wait_for(lambda: not self._num_lent)

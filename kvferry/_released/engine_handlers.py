@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
+from kvferry._released.sidecar_methods import counting, is_quarantined, layers_in
 from kvferry.control import Receive
 from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.handoff import Grant, Ticket
@@ -43,7 +44,7 @@ async def await_quiescence(self: IncomingTransfers, grant: Grant) -> None:
     except KvferryError:
         store = self.get_store()
         owner = decode_owner(grant.request)
-        await self.wait_for(grant.grant, lambda: None if store.is_quarantined(owner) else True)
+        await self.wait_for(grant.grant, lambda: None if is_quarantined(store, owner) else True)
         raise
 
 
@@ -53,10 +54,10 @@ async def follow_layers(self: IncomingTransfers, grant: GrantId, epoch: Epoch) -
     known = 0
 
     def poll() -> int | None:
-        layers = store.layers_in(grant, epoch)
+        layers = layers_in(store, grant, epoch)
         return layers if layers > known else None
 
-    with store.counting(grant), contextlib.suppress(StaleGrantError):
+    with counting(store, grant), contextlib.suppress(StaleGrantError):
         while (known := await self.wait_for(grant, poll)) < store.layout.layers:
             yield known
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 
 from kvferry.errors import KvferryError
+from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.cache.deleter import Deleter
 from kvferry.kvstore.daemon.pools.state import PoolState
@@ -23,7 +25,7 @@ async def list_values(request: ListValues, deleter: Deleter, directory: Director
     await deleter.delete_durably(())
     disk = deleter.disk
     catalog = Catalog(deleter.state.last_generation.store.ask(lambda pool, _: pool), disk.index() if disk else None)
-    heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
+    heads = await find_heads(catalog, request.marker, request.after, _MAX_LISTED_HEADS)
     return ListedValues(tuple(heads), not heads and await _may_have_peers(deleter.state, directory))
 
 
@@ -40,3 +42,21 @@ async def _may_have_peers(state: PoolState, directory: Directory) -> bool:
     fingerprint = state.last_generation.store.fingerprint
     others = (each for each in nodes if each.address.node != state.address.node)
     return any(each.worker.fingerprint == fingerprint if each.worker else "#store" in each.control for each in others)
+
+
+async def find_heads(self: Catalog, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
+    """Return one page of a sorted listing of the byte strings (values) that a tenant has stored.
+
+    Each value is listed by the key of its first block.
+
+    Args:
+        marker: The bytes within a key that identify the tenant.
+        after: The page starts after this key.
+        max_heads: The maximum number of keys to return.
+    """
+    found: list[BlockKey] = []
+    async for keys in self.scan_heads(marker, after):
+        last = found[-1] if len(found) == max_heads else None
+        if new := [key for key in keys if key > after and (last is None or key < last)]:
+            found[:] = islice(dict.fromkeys(sorted(found + new)), max_heads)
+    return found

@@ -16,7 +16,7 @@ from kvferry.common.supervisor import restarting
 from kvferry.kvstore.daemon.identity import find_sidecar
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.transfer.fabric import netlink
-from kvferry.transfer.fabric.diagnosis import Counts, Diagnosis, Signal, classify
+from kvferry.transfer.fabric.diagnosis import Counts, Signal
 from kvferry.transfer.fabric.port_counters import PortCounters
 from kvferry.transfer.fabric.tcp_info import TcpConnections
 from kvferry.transfer.send.rate_limit import RateLimiter
@@ -134,10 +134,6 @@ class FabricMonitor:
             selected = [usage for name, usage in latest.items() if name == port or not (peer or port)]
             total[Signal.PORTS_WITHOUT_COUNTERS] = sum(not usage.deltas for usage in selected)
         return +total
-
-    def diagnose(self, seconds: float, peer: str = "", port: str = "") -> Diagnosis:
-        """Diagnose a network problem from the counter increases in the last ``seconds``, optionally for one peer or port."""
-        return classify(self.get_deltas(seconds, peer, port))
 
     def _read(self) -> Sample:
         if time.monotonic() - self._addresses_at > _ADDRESS_REFRESH_SECONDS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -13,7 +14,6 @@ from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.control import Acquire
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.node import ShardFormat
 
 __all__ = ["Chains", "Named", "NamedChains"]
@@ -21,6 +21,17 @@ __all__ = ["Chains", "Named", "NamedChains"]
 _MAX_INLINE_TOKENS = 2048  # Longer prompts are hashed on a thread, so that the event loop keeps serving hand-offs.
 _MAX_INLINE_NAMES = 256
 _TOKEN = np.dtype("<u4")
+
+
+class Named(NamedTuple):
+    """The inputs for computing block keys when a client identifies blocks by strings instead of token IDs.
+
+    ``names`` has one string for each leading block of the request, and ``salts`` one for each rank. A rank's key for a block is a
+    hash of the block's name and the rank's salt.
+    """
+
+    names: Sequence[str]
+    salts: Sequence[str]
 
 
 class Chains:

@@ -59,7 +59,7 @@ class ShardSource:
         self._num_object_misses = 0
         self._has_converted = False
 
-    async def bring(self, request: Acquire, stored: int, named: Named | None = None) -> int:
+    async def bring(self, request: Acquire, stored: int, named: tuple[Sequence[str], Sequence[str]] | None = None) -> int:
         """Extend the request's cached prefix by joining the per-rank KV shards that earlier releases stored.
 
         ``stored`` is the number of blocks that are already cached. Return the new number.
@@ -73,7 +73,7 @@ class ShardSource:
             # earlier kvferry releases without timestamps, so they count as older than any erase.
             return stored
         chains = (
-            NamedChains(request, store.fingerprint, ranks.shards, named)
+            NamedChains(request, store.fingerprint, ranks.shards, Named(*named))
             if named
             else Chains(request, store.fingerprint, ranks.fingerprints, store.layout.block_tokens)
         )
@@ -228,7 +228,9 @@ class _Reader:
         if self._objects is None or run.stop % RUN_BLOCKS:
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
-        if (data := await self._objects.read_run(rank.folder, keys, size, self._started)) is None:
+        from kvferry._released.shards.bucket import read_run  # It needs the optional obstore package.
+
+        if (data := await read_run(self._objects, rank.folder, keys, size, self._started)) is None:
             return 0
         self.has_downloaded = True
         return await in_own_thread(partial(rank.place, data[skip * size :], size, whole, len(run)))

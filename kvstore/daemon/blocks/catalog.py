@@ -162,23 +162,6 @@ class Catalog:
                 pending += await self._list_children(key)
             await self._pause_if_due()
 
-    async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
-        """Return one page of a sorted listing of the byte strings (values) that a tenant has stored.
-
-        Each value is listed by the key of its first block.
-
-        Args:
-            marker: The bytes within a key that identify the tenant.
-            after: The page starts after this key.
-            max_heads: The maximum number of keys to return.
-        """
-        found: list[BlockKey] = []
-        async for keys in self.scan_heads(marker, after):
-            last = found[-1] if len(found) == max_heads else None
-            if new := [key for key in keys if key > after and (last is None or key < last)]:
-                found[:] = islice(dict.fromkeys(sorted(found + new)), max_heads)
-        return found
-
     async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
         """List the byte strings (values) that a tenant's clients have stored, by yielding batches of their first blocks' keys.
 

@@ -23,7 +23,7 @@ from kvferry.transfer.grants import CheckPages, CloseWindow, Command, Completed,
 from kvferry.transfer.integrity.checksummer import Checks, ChecksumCallback, RunningChecksums, begin_checksums
 from kvferry.transfer.integrity.checksums import narrow_target
 from kvferry.transfer.receive.windows import WindowOpener, Windows
-from kvferry.types import BlockId, Epoch, GrantId, OwnerId, RequestId, decode_owner, request_of
+from kvferry.types import Epoch, GrantId, OwnerId, decode_owner, request_of
 
 __all__ = ["DEADLOCK_SECONDS", "DeadlockDetector", "GrantLedger", "GrantNumbers", "Quarantines", "Windows"]
 
@@ -167,13 +167,6 @@ class GrantLedger:
 
     def __post_init__(self) -> None:
         self.opener = WindowOpener(self.layout, self.region)
-
-    def create(
-        self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
-    ) -> tuple[Grant, list[GrantId]]:
-        """Open a new grant. Return it and the result of :meth:`open`."""
-        grant = Grant(*self.numbers.next(), request, blocks, tokens, cached_tokens, every)
-        return grant, self.open(grant, deadline)
 
     def open(self, grant: Grant, deadline: float) -> list[GrantId]:
         """Let a peer write KV to blocks that are already allocated to the request. The result is that of :meth:`apply`."""

@@ -159,11 +159,6 @@ class SlotBuffers:
             for buffer in self._free:
                 buffer.memory.fill(0)
 
-    def wait_until_free(self) -> None:
-        """Block until every I/O buffer that was lent to a thread has been returned."""
-        with self._returned:
-            self._returned.wait_for(lambda: not self._num_lent)
-
 
 def count_batch_slots(slot_bytes: int) -> int:
     """Return how many blocks of ``slot_bytes`` bytes each are read or written in one batch of disk I/O."""

@@ -9,8 +9,7 @@ from __future__ import annotations
 import copy
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TypeVar
@@ -260,11 +259,6 @@ class Store:
                     self._pool.release(owner, wanted=wanted)
         self._notify(done)
 
-    def is_quarantined(self, owner: OwnerId) -> bool:
-        """Return whether the blocks that the request ``owner`` held are withheld from reuse, as a peer may still access them."""
-        with self._lock:
-            return self._pool.is_quarantined(owner)
-
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
         """Return the blocks that are allocated to the request ``owner``.
 
@@ -369,11 +363,6 @@ class Store:
         with self._lock:
             return self._pool.read_changes(position, max_events)
 
-    def stored_prompts(self, known: Collection[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the block keys of each cached prefix. Skip prefixes whose last key is among those already ``known``."""
-        with self._lock:
-            return self._pool.stored_prompts(known)
-
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         """Return the block cached under each key, or None for a miss."""
         with self._lock:
@@ -420,11 +409,6 @@ class Store:
             now = self._clock.now()
             return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts, extends=extends)
 
-    def renew(self, owner: OwnerId, seconds: float) -> None:
-        """Extend the lease that protects the blocks of the request ``owner`` from eviction, until ``seconds`` from now."""
-        with self._lock:
-            self._pool.renew(owner, self._clock.now() + seconds)
-
     # The following methods manage grants, which let a peer write blocks.
 
     def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
@@ -461,7 +445,8 @@ class Store:
                 raise
             cached_tokens = got.cached_blocks * self.layout.block_tokens
             every = self._get_checksum_interval(request.request) if request.keeps_checksums else 0
-            grant, done = self._ledger.create(request.request, got.blocks, request.tokens, cached_tokens, deadline, every)
+            grant = Grant(*self._ledger.numbers.next(), request.request, got.blocks, request.tokens, cached_tokens, every)
+            done = self._ledger.open(grant, deadline)
         self._notify(done)
         return grant
 
@@ -529,27 +514,10 @@ class Store:
         with self._lock:
             return None if (owner := self._adopt(grant, epoch)) is None else self._pool.bind(owner)
 
-    @contextmanager
-    def counting(self, grant: GrantId) -> Iterator[None]:
-        """Within this context, wake the waiter of the incoming transfer ``grant`` each time that pages arrive.
-
-        Contexts for the same transfer must not overlap, because the first to end stops the notifications.
-        """
-        self.counted.add(grant)
-        try:
-            yield
-        finally:
-            self.counted.discard(grant)
-
     def count_missing(self, grant: GrantId) -> int:
         """Return how many rows and checksums of an incoming transfer have yet to arrive, or 0 if it is unknown."""
         with self._lock:
             return self._grants.count_missing(grant)
-
-    def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
-        """Return how many leading layers of an incoming transfer have arrived. Raises StaleGrantError if it has ended."""
-        with self._lock:
-            return self._grants.layers_in(grant, epoch)
 
     def find_usable_end(self, grant: GrantId) -> int:
         """Return the token position up to which the engine may already copy the KV of an unfinished incoming transfer.

@@ -27,7 +27,6 @@ from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import CostModel
-from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer
 from kvferry.kvstore.pool.key_links import KeyLinks
@@ -111,7 +110,7 @@ class Leases:
             if request.source:
                 await self.pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
-            named = Named(request.names, request.shard_salts) if request.names else None
+            named = (request.names, request.shard_salts) if request.names else None
             # A lookup normally waits if the pool lacks free blocks or a storage tier is slow. A lookup of a hybrid model's
             # sliding window or recurrent state, which sets ``request.after``, reports a miss instead. The engine would rather
             # recompute those than wait.

@@ -39,13 +39,6 @@ class ByteCounts:
     at: float
     ports: Mapping[str, tuple[int, int]]
 
-    def compute_cross_rate(self, earlier: ByteCounts, port: str, *, sent: int = 0, received: int = 0) -> float:
-        """Return the bytes per second of other traffic on a port since ``earlier``, excluding the probe's own bytes.
-
-        The result is that of the busier direction, because traffic in the reverse direction delays the probe's ACKs.
-        """
-        return max(_compute_rates(earlier, self, port, sent, received))
-
 
 def _compute_rates(before: ByteCounts, after: ByteCounts, port: str, sent: int, received: int) -> tuple[float, float]:
     """Return the bytes per second that a port has sent and received, excluding the link probe's own bytes."""

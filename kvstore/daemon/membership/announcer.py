@@ -72,10 +72,6 @@ class Announcer:
         self._describe = describe
         self._changed = changed or asyncio.Event()
 
-    def changed(self) -> None:
-        """Request an immediate announcement. Call this on the event loop."""
-        self._changed.set()
-
     @essential("the sidecar's announcements")
     async def run(self) -> None:
         """Renew the node's directory entry until cancelled."""

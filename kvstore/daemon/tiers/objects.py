@@ -18,7 +18,6 @@ from functools import partial
 from itertools import count
 
 from kvferry.clock import Clock
-from kvferry.common.logs import shown
 from kvferry.common.protocol.extra_keys import is_extra
 from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError, PeerUnavailableError
@@ -36,7 +35,6 @@ from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import (
     RUN_BLOCKS,
     count_blocks,
-    is_intact,
     name_of,
 )
 from kvferry.kvstore.objects.sweep import run_each
@@ -180,20 +178,6 @@ class ObjectTier:
             if await self._bucket.has(name_of(folder, keys)):
                 return await self._learn_erases()
         return False
-
-    async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
-        """Download and verify an object in ``folder``, which has another KV layout than this pool, such as a single rank's.
-
-        Return None if the object is missing or corrupt, or the read times out. A corrupt object is not deleted.
-        """
-        name = name_of(folder, keys)
-        seconds = started + _READ_SECONDS - self._clock.now()
-        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
-            data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(BucketOperation.READ) else None
-            if data is None or await self._threads.run(lambda: is_intact(data, keys, block_bytes)):
-                return data
-            log.warning("skipping a corrupt object: %s", shown(name=name))
-        return None
 
     async def count_stored(self, keys: Sequence[BlockKey]) -> int:
         """Estimate by binary search how many leading blocks the bucket has. A slow or failing bucket gives a lower bound."""

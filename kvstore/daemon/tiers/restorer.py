@@ -22,7 +22,6 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.daemon.tiers.names import Named
 from kvferry.types import OwnerId, request_of
 
 if TYPE_CHECKING:
@@ -34,6 +33,8 @@ _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024
 _RETRY_SECONDS = 0.02
 _LEASE_SECONDS = RESTORE_SECONDS + 1.0
+
+_Names = tuple[Sequence[str], Sequence[str]]  # The name of each block, and the salt of each rank.
 
 
 class Source(Protocol):
@@ -104,7 +105,7 @@ class Restorer:
         *,
         hits_only: bool = False,
         waits: bool = False,
-        named: Named | None = None,
+        named: _Names | None = None,
         skip_objects: bool = False,
         retries: bool = True,
     ) -> Acquired:
@@ -194,7 +195,7 @@ class Restorer:
             self.cancel(owner)
 
     async def _restore(
-        self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool, waits: bool, skip_objects: bool
+        self, lease: OwnerId, request: Acquire, named: _Names | None, *, hits_only: bool, waits: bool, skip_objects: bool
     ) -> None:
         """Load the request's missing blocks from disk, peers or object storage, or wait for a request that is loading them.
 
