@@ -147,6 +147,12 @@ def _read_meminfo(root: Path) -> dict[str, int]:
 
 def _cgroup_files(root: Path) -> list[tuple[Path, str, str]]:
     """Return (directory, limit file name, usage file name) for each enclosing memory cgroup, innermost first."""
+    names = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
+    return [(directory, *names[version]) for directory, version in list_cgroups(root, "memory")]
+
+
+def list_cgroups(root: Path, controller: str) -> list[tuple[Path, int]]:
+    """Return the directory and the version of each cgroup in which ``controller`` may limit this process, innermost first."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -155,10 +161,9 @@ def _cgroup_files(root: Path) -> list[tuple[Path, str, str]]:
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if controllers == "":
-            found += [(d, "memory.max", "memory.current") for d in _ancestors(root / "sys/fs/cgroup", path)]
-        elif "memory" in controllers.split(","):
-            mount = root / "sys/fs/cgroup/memory"
-            found += [(d, "memory.limit_in_bytes", "memory.usage_in_bytes") for d in _ancestors(mount, path)]
+            found += [(directory, 2) for directory in _ancestors(root / "sys/fs/cgroup", path)]
+        elif controller in controllers.split(","):
+            found += [(directory, 1) for directory in _ancestors(root / "sys/fs/cgroup" / controller, path)]
     return found
 
 

@@ -789,6 +789,7 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "omit_being_deleted": "deleter.omit_being_deleted",
             "open_grant": "holds.open_grant",
             "probe": "gate.probe",
+            "replicas": "reads.num_replicas",
             "retain": "holds.retain",
             "retire_head": "deleter.retire_head",
         }

@@ -43,7 +43,7 @@ async def evict_from_blocks(self: DiskBlocks, digits: str) -> int:
         ConfigError: The prefix has a hard pin.
     """
     self._apply_journal()
-    if (first := await Catalog(self.store.ask(lambda pool, _: pool), self.index).find_evictable(digits)) is None:
+    if (first := await Catalog(self.store.allocator, self.index).find_evictable(digits)) is None:
         return 0
     num_evicted = await self.delete((first,)) + self.store.ask(lambda pool, _: pool.evict((first,)))
     await self.delete((first,))

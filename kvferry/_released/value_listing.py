@@ -24,7 +24,7 @@ async def list_values(request: ListValues, deleter: Deleter, directory: Director
     # raises if a disk directory is out of service.
     await deleter.delete_durably(())
     disk = deleter.disk
-    catalog = Catalog(deleter.state.last_generation.store.ask(lambda pool, _: pool), disk.index() if disk else None)
+    catalog = Catalog(deleter.state.last_generation.store.allocator, disk.index() if disk else None)
     heads = await find_heads(catalog, request.marker, request.after, _MAX_LISTED_HEADS)
     return ListedValues(tuple(heads), not heads and await _may_have_peers(deleter.state, directory))
 

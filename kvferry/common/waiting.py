@@ -2,9 +2,9 @@
 
 import asyncio
 import sys
-from collections.abc import Awaitable
-from contextlib import suppress
-from typing import TypeVar
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, TypeVar
 
 __all__ = ["wait_for_event"]
 
@@ -16,6 +16,14 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
     with suppress(TimeoutError):
         return event.is_set() or await await_within(event.wait(), seconds)
     return False
+
+
+@asynccontextmanager
+async def move_on_after(seconds: float | None) -> AsyncIterator[None]:
+    """Interrupt this context after ``seconds``, and go on after it. It needs Python 3.11, as the sidecar does."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            yield
 
 
 async def await_within(work: Awaitable[T], seconds: float | None) -> T:
@@ -42,3 +50,9 @@ async def run_as_task(work: Awaitable[T], seconds: float | None = None) -> async
         return task
     finally:
         task.cancel()
+
+
+def ignore_outcome(done: asyncio.Future[Any]) -> None:
+    """As a done callback, keep asyncio from logging an error as never retrieved. Whoever awaits ``done`` still gets it."""
+    if not done.cancelled():
+        done.exception()

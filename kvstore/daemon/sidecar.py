@@ -162,7 +162,8 @@ class Sidecar:
             node = cast("CachePool", primary.node)
             migration = cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
-            prober = self._create_prober(node)
+            create_prober = partial(Prober, config, self._data_port, self._fabric, self._links.list_ports)
+            prober = create_prober(address=node.address, endpoint=node.endpoint, refusals=node.refusals, stalls=self._stalls)
             self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(PRIMARY, primary)]
             daemon: rpc.Handlers = [*routed, (api.LIST_POOLS, self._list_pools)]
@@ -191,10 +192,6 @@ class Sidecar:
                     task.cancel()
                 self._tasks.clear()
             await asyncio.gather(*(pool.services.leave() for pool in self._pools.values()))
-
-    def _create_prober(self, primary: BasePool) -> Prober:
-        create = partial(Prober, self._config, self._data_port, self._fabric, self._links.list_ports)
-        return create(address=primary.address, endpoint=primary.endpoint, refusals=primary.refusals, stalls=self._stalls)
 
     async def _flush(self) -> None:
         """Save the cached blocks that the tiers lack, and the order of puts and deletes."""
@@ -285,16 +282,14 @@ class Sidecar:
             )
             stack.push_async_callback(node.close)
             node.stalls = self._stalls
-            if isinstance(node, CachePool):
-                node.holds.max_retention_seconds = config.max_retention
-                if purpose.caches_kv:
-                    self._ordering.add_pool(node.state, node.gate)
+            node.holds.max_retention_seconds = config.max_retention
             directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())
             services = PoolServices(node, directory, self._channels, SystemRandom(), self._connector.send_pull)
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
-            if purpose.caches_kv:
+            if purpose.caches_kv and isinstance(node, CachePool):
+                self._ordering.add_pool(node.state, node.gate)
                 pool.loops.append(FreeMemory(node.state, self._order, node.leftovers).run)
             if memory.growth is not None:
                 memory.growth.is_attached = lambda: node.state.session_or_none is not None

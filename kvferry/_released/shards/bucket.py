@@ -24,9 +24,9 @@ async def read_run(self: ObjectTier, folder: str, keys: Sequence[BlockKey], bloc
     Return None if the object is missing or corrupt, or the read times out. A corrupt object is not deleted.
     """
     name = name_of(folder, keys)
-    seconds = started + objects._READ_SECONDS - self._clock.now()
+    seconds = started + objects._READ_SECONDS - self.clock.now()
     with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
-        data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(BucketOperation.READ) else None
+        data = await self.bucket.read(name, seconds) if seconds > 0 and self.bucket.works(BucketOperation.READ) else None
         if data is None or await self._threads.run(lambda: is_intact(data, keys, block_bytes)):
             return data
         log.warning("skipping a corrupt object: %s", shown(name=name))

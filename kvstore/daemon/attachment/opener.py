@@ -7,7 +7,7 @@ import logging
 import mmap
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
@@ -53,6 +53,7 @@ class PoolSpec:
     is_sparse: bool = False
 
 
+@dataclass(eq=False)
 class PoolOpener:
     """Opens the pools of one sidecar for its workers. Event loop only.
 
@@ -61,26 +62,17 @@ class PoolOpener:
         register: Makes a rank's pool available for hand-offs.
     """
 
-    def __init__(
-        self,
-        config: DaemonConfig,
-        pools: Mapping[PoolId, BasePool],
-        refusals: AttachRefusals,
-        progress: Progress,
-        bucket: BucketFloors | None,
-        *,
-        ensure: Callable[[PoolSpec], Awaitable[BasePool]],
-        register: Callable[[OpenRank, PoolId], Awaitable[None]],
-        is_running: Callable[[], bool],
-    ) -> None:
-        self._config = config
-        self._pools = pools
-        self._refusals = refusals
-        self._progress = progress
-        self._bucket = bucket
-        self._ensure = ensure
-        self._register = register
-        self._is_running = is_running
+    config: DaemonConfig
+    pools: Mapping[PoolId, BasePool]
+    refusals: AttachRefusals
+    progress: Progress
+    bucket: BucketFloors | None
+    _: KW_ONLY
+    ensure: Callable[[PoolSpec], Awaitable[BasePool]]
+    register: Callable[[OpenRank, PoolId], Awaitable[None]]
+    is_running: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._opening = asyncio.Lock()
         # An engine's ranks store their KV shards of the same tokens under different block keys. This maps each engine's index to
         # the tables that match up those keys. Engines that store their KV in the same pools share an entry.
@@ -102,25 +94,25 @@ class PoolOpener:
         # The engine has restarted with other parallelism or store settings, so forget why earlier attempts to attach were
         # refused. Those errors could otherwise remain forever, because the engine may no longer use the same pools.
         if self._engine_shape not in (None, shape):
-            self._refusals.clear()
+            self.refusals.clear()
         self._engine_shape = shape
         transfer = PoolId(Purpose.TRANSFER, request.local_rank) if request.local_rank else PRIMARY
-        with self._refusals.recording(transfer.name):
+        with self.refusals.recording(transfer.name):
             return await self._ensure_rank_pools(request, transfer)
 
     async def open_pool(self, request: OpenPool) -> OpenedPool:
         """Return a client's store or weights pool, which is created on first use."""
-        config = self._config
+        config = self.config
         pool_id = PoolId(_CLIENT_PURPOSES[request.purpose], request.local_rank)
         self._require_serving()
         async with self._opening:
             if request.purpose is PoolPurpose.WEIGHTS:
                 growing = replace(without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU, grow_pool=True)
-                pool = await self._ensure(PoolSpec(pool_id, growing))
+                pool = await self.ensure(PoolSpec(pool_id, growing))
                 pool.min_bytes = request.min_bytes
             elif config.store_bytes:
                 nodes = find_nodes("", is_shared=request.num_ranks > 1)
-                with self._refusals.recording(pool_id.name):
+                with self.refusals.recording(pool_id.name):
                     pool = await self._ensure_store(
                         pool_id,
                         rank=request.rank,
@@ -139,9 +131,9 @@ class PoolOpener:
 
     def describe_engine(self, info: NodeInfo) -> NodeInfo:
         """Add the engine to the primary pool's directory entry, if this sidecar serves rank 0 and was given a role or URL."""
-        config = self._config
+        config = self.config
         rank = self._first_rank
-        worker = self._pools[PRIMARY].state.worker_or_none
+        worker = self.pools[PRIMARY].state.worker_or_none
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
@@ -162,11 +154,11 @@ class PoolOpener:
         return replace(info, engine=EngineInfo(rank.kind, url, rank.tp_size, replace(worker, role=config.role or worker.role)))
 
     async def _ensure_rank_pools(self, request: OpenRank, transfer: PoolId) -> RankPools:
-        config = self._config
-        primary = self._pools[PRIMARY]
+        config = self.config
+        primary = self.pools[PRIMARY]
         first = request.store_rank if request.num_store_ranks else request.local_rank
         store = PoolId(Purpose.STORE, first) if config.store_bytes and request.wants_store else None
-        store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
+        store_nodes = await self._placement.choose_nodes(request) if store and store not in self.pools else ()
         self._require_serving()
         async with self._opening:
             # Unless --pool-bytes is set, the pool that stages a rank's hand-offs starts with one OS page, and grows when the rank
@@ -176,7 +168,7 @@ class PoolOpener:
             if request.local_rank >= RESHARDING_OFFSET:  # --pool-bytes would double the rank's memory.
                 sized = replace(sized, pool_bytes=mmap.PAGESIZE, grow_pool=True)
             nodes = find_nodes(request.pci_address)
-            pool = await self._ensure(PoolSpec(transfer, sized, nodes=nodes))
+            pool = await self.ensure(PoolSpec(transfer, sized, nodes=nodes))
             pool.require_vacant()
             if store:
                 num_ranks = request.tp_size * request.pp_size
@@ -200,15 +192,15 @@ class PoolOpener:
                 log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
             if not config.store_bytes and (config.disk_dir or config.object_url):
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
-        await self._register(request, transfer)
+        await self.register(request, transfer)
         connector = "" if primary.control.startswith("unix:") else primary.control
         return RankPools(
             transfer.name, store.name if store else "", connector, is_store_shared=bool(store and request.num_store_ranks)
         )
 
     def _require_serving(self) -> None:
-        primary = self._pools[PRIMARY]
-        if not self._is_running() or not primary.lifecycle.takes_work:
+        primary = self.pools[PRIMARY]
+        if not self.is_running() or not primary.lifecycle.takes_work:
             raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
 
     async def _ensure_store(
@@ -224,21 +216,21 @@ class PoolOpener:
         Engines of release 0.7 and earlier prefault or pin the whole store. Without ``may_grow``, it therefore has all its memory
         when this returns.
         """
-        if self._bucket is not None:
-            await self._bucket.wait_for_start()
+        if self.bucket is not None:
+            await self.bucket.wait_for_start()
         local_rank = pool_id.local_rank
-        quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
-        config = replace(self._config, pool_bytes=self._choose_store_bytes(pool_id, num_ranks) * num_ranks, quota=quotas)
+        quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self.config.quota)
+        config = replace(self.config, pool_bytes=self._choose_store_bytes(pool_id, num_ranks) * num_ranks, quota=quotas)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
         if is_only and config.disk_dir:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
             disk_dirs += takewhile(Path.is_dir, further)
-        is_new = pool_id not in self._pools
+        is_new = pool_id not in self.pools
         try:
-            pool = await self._ensure(PoolSpec(pool_id, config, disk_dirs, nodes, is_sparse=may_grow))
+            pool = await self.ensure(PoolSpec(pool_id, config, disk_dirs, nodes, is_sparse=may_grow))
             if pool.growth is not None and not may_grow:
-                with self._progress.track(pool_id):
-                    await pool.growth.complete(lambda _: self._progress.report(pool_id, f"allocating {pool.address}"))
+                with self.progress.track(pool_id):
+                    await pool.growth.complete(lambda _: self.progress.report(pool_id, f"allocating {pool.address}"))
         # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
         except MemoryUnavailableError as error:
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
@@ -252,10 +244,10 @@ class PoolOpener:
 
     def _choose_store_bytes(self, pool_id: PoolId, num_ranks: int) -> int:
         """Return the memory of each rank in a store pool."""
-        if self._config.store_bytes != AUTO_SIZE:
-            return self._config.store_bytes
-        if pool_id not in self._pools:
-            size = size_store(num_ranks, self._config.arena_dir)
+        if self.config.store_bytes != AUTO_SIZE:
+            return self.config.store_bytes
+        if pool_id not in self.pools:
+            size = size_store(num_ranks, self.config.arena_dir)
             log.info("%s takes %s of memory for each rank: %s", pool_id.name, format_size(size.nbytes), size.why)
             self._auto_store_bytes[pool_id] = size.nbytes
         return self._auto_store_bytes[pool_id]

@@ -8,10 +8,10 @@ import itertools
 import math
 from collections.abc import AsyncIterator, Collection, Iterable
 from itertools import islice, takewhile
-from typing import TypeVar
 
 import numpy as np
 
+from kvferry.common.pacing import pace
 from kvferry.common.protocol.extra_keys import get_page_id, is_extra, mark_extra
 from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.control import ListPrompts
@@ -28,7 +28,6 @@ from kvferry.stored import StoredPrompts
 
 __all__ = ["Catalog"]
 
-T = TypeVar("T")
 
 _SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
 # To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk. It visits about _MAX_MEASURED_BLOCKS blocks
@@ -84,8 +83,13 @@ class Catalog:
 
     async def find_chain(self, digits: str) -> tuple[BlockKey, ...]:
         """Return all keys of the prefix whose last key starts with the hex ``digits``, or none unless it is fully stored."""
-        chain, stop = await self._walk_up(await self.resolve(digits))
-        return tuple(reversed(chain)) if stop is None else ()
+        chain: dict[BlockKey, None] = {}
+        key = await self.resolve(digits)
+        while key is not None and key not in chain and (entry := self.get(key)):
+            chain[key] = None
+            key = entry.parent
+            await self._pause_if_due()
+        return tuple(reversed(chain)) if key is None else ()
 
     async def find_evictable(self, digits: str) -> BlockKey | None:
         """Return the key of a prefix's first block that no other prefix shares, which is where evicting that prefix starts.
@@ -118,7 +122,7 @@ class Catalog:
             if not is_extra(page):
                 wanted.put(_identify_page(page))
         extras = set[BlockKey]()
-        async for keys in _pace(self._pool.scan_keys()):
+        async for keys in pace(self._pool.scan_keys()):
             extras.update(key for key in keys if is_extra(key) and _identify_page(key) in wanted)
         async for slots in self._scan(KeyPattern.marked_by(mark_extra)):
             extras.update(key for key in list_keys(self._disk.slots.rows[slots]) if _identify_page(key) in wanted)
@@ -171,9 +175,8 @@ class Catalog:
             marker: The bytes within a key that identify the tenant.
             after: Keys that sort before this one may be skipped.
         """
-        for keys in self._pool.scan_roots():
+        async for keys in pace(self._pool.scan_roots()):
             yield [key for key in keys if get_marker(key) == marker]
-            await asyncio.sleep(0)
         if len(marker) == MARKER_BYTES:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):
                 yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])
@@ -254,7 +257,7 @@ class Catalog:
         batches: Iterable[list[BlockKey]] = pool.tree.scan_ends(with_forks=wanted.shared)
         if wanted.shared:
             batches = itertools.chain(batches, [list(pool.pinned)])
-        async for keys in _pace(batches):
+        async for keys in pace(batches):
             for key in keys:
                 yield key
                 await self._pause_if_due()
@@ -286,7 +289,7 @@ class Catalog:
         if full := prompts.parse_key(digits):
             return {full} if self.get(full) and not is_tail(full) else set()
         found = set[BlockKey]()
-        for scan in (_pace(self._pool.scan_keys()), self._scan_digits(digits)):
+        for scan in (pace(self._pool.scan_keys()), self._scan_digits(digits)):
             async for keys in scan:
                 found.update(key for key in keys if key.hex().startswith(digits) and not is_tail(key))
                 if len(found) > _MAX_DISK_ENDS:
@@ -311,9 +314,8 @@ class Catalog:
 
     async def _scan(self, pattern: KeyPattern | None = None) -> AsyncIterator[Slots]:
         """Yield the numbers of the occupied disk slots in chunks, limited to keys that match ``pattern`` if it is given."""
-        for slots in map(self._disk.slots.list_used, self._disk.slots.list_chunks()):
+        async for slots in pace(map(self._disk.slots.list_used, self._disk.slots.list_chunks())):
             yield slots if pattern is None else pattern.select(self._disk, slots)
-            await asyncio.sleep(0)
 
     async def _scan_digits(self, digits: str) -> AsyncIterator[list[BlockKey]]:
         """Yield, in chunks, the keys of the blocks on disk whose hexadecimal form starts with ``digits``."""
@@ -365,18 +367,6 @@ class Catalog:
             self._depths[visited] = depth - distance
         return depth
 
-    async def _walk_up(self, key: BlockKey | None) -> tuple[dict[BlockKey, None], BlockKey | None]:
-        """Follow parent links from ``key`` until the prefix's start, or a key that is not stored or is repeated.
-
-        Return the keys visited, and the key that stopped the walk, which is None at the prefix's start.
-        """
-        chain: dict[BlockKey, None] = {}
-        while key is not None and key not in chain and (entry := self.get(key)):
-            chain[key] = None
-            key = entry.parent
-            await self._pause_if_due()
-        return chain, key
-
 
 def _identify_page(key: BlockKey) -> BlockKey:
     """Return a key that is the same for an SGLang page and for its extra blocks."""
@@ -397,9 +387,3 @@ def _passes(end: Entry, wanted: ListPrompts) -> bool:
     if not isinstance(end, Block):
         return wanted.tenant is None and not wanted.pinned_only
     return wanted.tenant in (None, get_tenant(end.namespace)) and (end.pin is not None or not wanted.pinned_only)
-
-
-async def _pace(batches: Iterable[T]) -> AsyncIterator[T]:
-    for batch in batches:
-        yield batch
-        await asyncio.sleep(0)

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Protocol
 
 from kvferry.common.backoff import double_delay
 from kvferry.common.supervisor import restarting
@@ -19,9 +18,10 @@ from kvferry.common.values import format_size
 from kvferry.common.waiting import wait_for_event
 from kvferry.config import DaemonConfig
 from kvferry.errors import KvferryError, MemoryUnavailableError, Stage, Where
+from kvferry.kvstore.daemon.blocks.backing import ArenaBacking
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.growth import Limit, Room, Stripes, count_room, list_ranges
+from kvferry.kvstore.growth import Room, Stripes, count_room, list_ranges
 from kvferry.layout import Layout
 
 log = logging.getLogger(__name__)
@@ -29,21 +29,6 @@ log = logging.getLogger(__name__)
 _MIN_RETRY_SECONDS = 0.5
 _MAX_RETRY_SECONDS = 30.0
 _PROGRESS_SECONDS = 0.5
-
-
-class Backing(Protocol):
-    """The operations on a sparse arena's memory. Each blocks, and is called on a thread of its own."""
-
-    def read_limits(self) -> Sequence[Limit]: ...
-
-    def reserve(self, ranges: Sequence[range]) -> None:
-        """Give memory to all ``ranges``, or to none and raise OSError."""
-
-    def register(self, ranges: Sequence[range]) -> None:
-        """Let transfers use reserved ranges. Raises KvferryError if a NIC refuses."""
-
-    def release(self, ranges: Sequence[range]) -> None:
-        """Deregister and free all memory, which is in ``ranges``."""
 
 
 class Growth:
@@ -54,7 +39,7 @@ class Growth:
         on_change: Called when the result of :meth:`explain` may have changed.
     """
 
-    def __init__(self, config: DaemonConfig, backing: Backing, size: int, page_bytes: int, *, is_auto: bool) -> None:
+    def __init__(self, config: DaemonConfig, backing: ArenaBacking, size: int, page_bytes: int, *, is_auto: bool) -> None:
         self.is_attached: Callable[[], bool] = lambda: True
         self.on_change: Callable[[], None] = lambda: None
         self._name = config.node

@@ -7,7 +7,6 @@ and breaks allocation deadlocks.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,6 +14,7 @@ from random import Random
 
 from kvferry.clock import Clock
 from kvferry.common import logs
+from kvferry.common.bounded import BoundedDict
 from kvferry.errors import ChecksumMismatchError, KvferryError, OutOfBlocksError, Stage, StaleGrantError, Where
 from kvferry.handoff import Grant
 from kvferry.kvstore.pool import BlockPool
@@ -158,7 +158,7 @@ class GrantLedger:
     checks: Checks | None
     on_checked: Callable[[Grant, Layout | None, Sequence[int]], None]
     unadopted: dict[OwnerId, Grant] = field(default_factory=dict)
-    failures: OrderedDict[GrantId, KvferryError] = field(default_factory=OrderedDict)
+    failures: dict[GrantId, KvferryError] = field(default_factory=lambda: BoundedDict(_MAX_FAILURES))
     quarantines: Quarantines = field(default_factory=Quarantines)
     deadlocks: DeadlockDetector = field(default_factory=DeadlockDetector)
     running: dict[GrantId, dict[Layout | None, RunningChecksums | None]] = field(default_factory=dict)
@@ -285,8 +285,6 @@ class GrantLedger:
     def _fail(self, grant: Grant, reason: KvferryError) -> None:
         owner = decode_owner(grant.request)
         error = self.failures[grant.grant] = reason.after(self.clock.now() - self.pool.held_since(owner))
-        if len(self.failures) > _MAX_FAILURES:
-            self.failures.popitem(last=False)
         del self.unadopted[owner]
         self.enter_quarantine(owner, error, grant.grant)
         level = logging.WARNING if isinstance(error, ChecksumMismatchError) else logging.INFO

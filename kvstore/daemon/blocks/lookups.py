@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, repeat
@@ -15,7 +14,9 @@ from operator import is_not
 from typing import NamedTuple
 
 from kvferry.clock import Clock
+from kvferry.common.bounded import BoundedDict
 from kvferry.common.supervisor import restarting
+from kvferry.common.waiting import wait_for_event
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import Stage
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
@@ -74,7 +75,7 @@ class Lookups:
         # The request ID and the concatenated block keys of each recent cache lookup, oldest first.
         self._chains: deque[tuple[RequestId, bytes]] = deque()
         self._chain_bytes = 0
-        self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
+        self._uses = BoundedDict[Namespace, _Use](_MAX_NAMESPACES)
         # Misses of values are explained in the background, because following the journal takes longer than their lookup.
         self._unexplained: deque[_MissedValues] = deque()
         self._num_unexplained = 0
@@ -201,9 +202,7 @@ class Lookups:
                 await asyncio.sleep(0)
                 continue
             self._is_behind.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_BUSY_FOLLOW_SECONDS if num_events else _FOLLOW_SECONDS):
-                    await self._is_behind.wait()
+            await wait_for_event(self._is_behind, _BUSY_FOLLOW_SECONDS if num_events else _FOLLOW_SECONDS)
 
     def _keep_chain(self, request: RequestId, chain: bytes) -> None:
         self._chains.append((request, chain))
@@ -213,12 +212,7 @@ class Lookups:
 
     def _touch(self, namespace: Namespace) -> _Use:
         """Return the counters of a namespace's tenant and mark them as most recently used."""
-        tenant = get_tenant(namespace)
-        use = self._uses.get(tenant) or self._uses.setdefault(tenant, _Use())
-        self._uses.move_to_end(tenant)
-        while len(self._uses) > _MAX_NAMESPACES:
-            self._uses.popitem(last=False)
-        return use
+        return self._uses.touch(get_tenant(namespace), _Use)
 
     def _summarize(self, namespace: Namespace, use: _Use) -> NamespaceUse:
         missed = tuple(MissCount(reason, blocks) for reason, blocks in use.blocks.items() if reason is not None)

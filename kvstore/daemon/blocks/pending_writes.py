@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
+from kvferry.common.waiting import move_on_after
 from kvferry.keys import BlockKey
 from kvferry.types import OwnerId
 
@@ -103,11 +103,10 @@ class PendingWrites:
         """Wait briefly while the stored prefix of ``keys`` is about to grow."""
         if not self.is_coming(keys):
             return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MAX_WAIT_SECONDS):
-                while self.is_coming(keys):
-                    self._progress.clear()
-                    await self._progress.wait()
+        async with move_on_after(_MAX_WAIT_SECONDS):
+            while self.is_coming(keys):
+                self._progress.clear()
+                await self._progress.wait()
 
     def _notify(self) -> None:
         self.changed.set()

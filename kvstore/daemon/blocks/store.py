@@ -38,7 +38,7 @@ from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
-from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
+from kvferry.kvstore.pool.values import FoundValues, ValueQuery
 from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.layout import Layout
 from kvferry.node import Holding
@@ -92,6 +92,7 @@ class Store:
         num_usable: The number of leading blocks that have memory, if not all do. :meth:`grow` adds more.
 
     Attributes:
+        allocator: For looking up blocks without the lock. Do not iterate over its dictionaries, which other threads may change.
         stored_layout: The layout of the blocks on disk and in object storage. Only its axis order can differ from ``layout``.
         quotas: The limits at the pool's full size. A store that stays smaller lowers those that are percentages.
         expect_window: Makes the writes under a grant wait until it is opened, or ends that. Only the native core has it.
@@ -127,6 +128,7 @@ class Store:
         self._checks = checks
         self._lock = threading.Lock()
         self._pool = BlockPool(layout.blocks, policy, quotas, num_usable=num_usable)
+        self.allocator = self._pool
         self._num_coming = 0  # The blocks that a growing store is still expected to get.
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
@@ -369,17 +371,7 @@ class Store:
             return self._pool.find(keys)
 
     def find_values(self, query: ValueQuery) -> FoundValues:
-        with self._lock:
-            self._pool.pass_time(self._clock.now())
-            return self._pool.find_values(query)
-
-    def answer_lookup(self, query: LookupQuery) -> LookupAnswer | None:
-        with self._lock:
-            return self._pool.answer_lookup(query, self._clock.now())
-
-    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
-        with self._lock:
-            return self._pool.evict_values(message)
+        return self.ask(lambda pool, _: pool.find_values(query))
 
     def peek(self, key: BlockKey) -> Block | None:
         """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,7 @@ from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of
-from kvferry.kvstore.pool import BlockPool, prompts
+from kvferry.kvstore.pool import prompts
 from kvferry.kvstore.pool.batch_pins import BatchPins
 from kvferry.kvstore.pool.block_map import build_map, describe_blocks, describe_records
 from kvferry.kvstore.pool.journal import Removal
@@ -41,29 +42,21 @@ audit = logging.getLogger("kvferry.audit")
 _EVICTION_BLOCKS = 1024  # Evicting this many takes about a millisecond.
 
 
+@dataclass(eq=False)
 class BlocksService:
     """Serves ``kvferry blocks`` for one pool. The handlers raise PeerUnavailableError until the first worker has attached."""
 
-    def __init__(
-        self,
-        keeper: Keeper | None = None,
-        *,
-        state: PoolState,
-        lookups: Lookups,
-        links: KeyLinks,
-        disk: DiskTier | None,
-        objects: ObjectTier | None,
-        deleter: Deleter | None,
-        pending_writes: PendingWrites | None,
-    ) -> None:
-        self._keeper = keeper
-        self._state = state
-        self._lookups = lookups
-        self._links = links
-        self._disk = disk
-        self._objects = objects
-        self._deleter = deleter
-        self._pending_writes = pending_writes
+    keeper: Keeper | None = None
+    _: KW_ONLY
+    state: PoolState
+    lookups: Lookups
+    links: KeyLinks
+    disk: DiskTier | None
+    objects: ObjectTier | None
+    deleter: Deleter | None
+    pending_writes: PendingWrites | None
+
+    def __post_init__(self) -> None:
         self._batch_pins = BatchPins()
 
     def handlers(self) -> rpc.Handlers:
@@ -78,38 +71,38 @@ class BlocksService:
         ]
 
     async def get_lookups(self, request: RequestId, _: rpc.Call) -> tuple[Lookup, ...]:
-        return self._lookups.of(request)
+        return self.lookups.of(request)
 
     async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
         if not wanted.min_age_seconds:  # Peers ask this before each read, with thousands of keys.
-            if wanted.disk and self._pending_writes is not None:
-                await self._pending_writes.wait_for(wanted.keys)
-            blocks = self._state.last_generation.store.find(wanted.keys)
+            if wanted.disk and self.pending_writes is not None:
+                await self.pending_writes.wait_for(wanted.keys)
+            blocks = self.state.last_generation.store.find(wanted.keys)
             on_disk = (self._index() if wanted.disk else None) or ()
             missing = (index for index, block in enumerate(blocks) if block is None and wanted.keys[index] not in on_disk)
             return next(missing, len(blocks))
-        ages = self._state.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
+        ages = self.state.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
         for index, age in enumerate(ages):
             if age is None or age < wanted.min_age_seconds:
                 return index
         return len(ages)
 
     async def list_prompts(self, wanted: ListPrompts, _: rpc.Call) -> StoredPrompts:
-        pool, now = self._view_pool()
+        pool, now = self.state.last_generation.store.ask(lambda pool, now: (pool, now))
         return await Catalog(pool, self._index() if wanted.disk else None).list_prompts(wanted, now)
 
     async def locate_blocks(self, wanted: LocateBlocks, _: rpc.Call) -> LocatedBlocks:
-        pool = self._view_pool()[0]
+        pool = self.state.last_generation.store.allocator
         disk = self._index() or DiskIndex(0)
-        links = self._links
+        links = self.links
         catalog = Catalog(pool, disk)
         memory = pool.stored()
-        keys = wanted.keys or (await catalog.find_chain(wanted.key) if wanted.key else self._lookups.find_keys(wanted.request))
+        keys = wanted.keys or (await catalog.find_chain(wanted.key) if wanted.key else self.lookups.find_keys(wanted.request))
         if not keys:
             return LocatedBlocks()
         return LocatedBlocks(
             keys=() if wanted.keys else keys,
-            num_in_objects=await self._objects.count_stored(keys) if self._objects else 0,
+            num_in_objects=await self.objects.count_stored(keys) if self.objects else 0,
             num_cached=len(list(takewhile(catalog.get, keys))),
             num_in_memory=len(list(takewhile(memory.get, keys))),
             host_slots=tuple(block.id for block in map(memory.get, keys) if block),
@@ -119,23 +112,23 @@ class BlocksService:
         )
 
     async def map_blocks(self, wanted: MapBlocks, _: rpc.Call) -> tuple[TierMap, ...]:
-        (pool, now) = self._view_pool()
+        pool, now = self.state.last_generation.store.ask(lambda pool, now: (pool, now))
         disk = self._index()
         maps = []
         if wanted.tier in ("", "host"):
             maps.append(build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, now), wanted))
         if wanted.tier in ("", "disk") and disk is not None:
-            tenants = {tenant_of(use.namespace): use.namespace for use in self._lookups.uses()}
+            tenants = {tenant_of(use.namespace): use.namespace for use in self.lookups.uses()}
             maps.append(build_map("disk", disk.slots, lambda records: describe_records(records, tenants), wanted))
         return tuple(maps)
 
     async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
-        keeper = self._keeper
+        keeper = self.keeper
         blocks = 0
         saved = await keeper.settle() if keeper and not wanted.pin else ()
-        if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
+        if key := await Catalog(self.state.last_generation.store.allocator, None).resolve(wanted.key, saved):
             if pin := wanted.pin:
-                store = self._state.last_generation.store
+                store = self.state.last_generation.store
                 blocks = store.ask(lambda pool, _: self._batch_pins.pin(pool, key, wanted.earlier_batches, pin))
             else:
                 blocks = await self._unpin(key, wanted.earlier_batches)
@@ -147,22 +140,22 @@ class BlocksService:
 
     async def evict_prompt(self, key: str | EvictPrompt, call: rpc.Call) -> int:
         wanted = EvictPrompt(key) if isinstance(key, str) else key
-        pool = self._view_pool()[0]
+        pool = self.state.last_generation.store.allocator
         key = wanted.key
         if wanted.object_keys:
-            blocks = await self._objects.delete(wanted.object_keys, wanted.first_block) if self._objects else 0
+            blocks = await self.objects.delete(wanted.object_keys, wanted.first_block) if self.objects else 0
             audit.info("%s", logs.shown(did="evict-objects", key=wanted.object_keys[-1].hex(), blocks=blocks, by=call.peer))
             return blocks
-        if self._disk and self._index() is None:
-            await self._disk.find_format_dirs()  # Wait for the disk tier, which may still be opening.
+        if self.disk and self._index() is None:
+            await self.disk.find_format_dirs()  # Wait for the disk tier, which may still be opening.
         catalog = Catalog(pool, self._index())
         first = await catalog.find_evictable(key) if key or not wanted.keys else None
         firsts = [first, *wanted.keys] if first else wanted.keys
-        extras = await catalog.find_extras(firsts) if may_have_extras(self._state.last_generation.store.fingerprint) else []
+        extras = await catalog.find_extras(firsts) if may_have_extras(self.state.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
         blocks = await self._evict_in_pieces(catalog, keys, keep_disk=wanted.keep_disk)
-        if self._keeper:
-            await self._keeper.settle()
+        if self.keeper:
+            await self.keeper.settle()
         audit.info("%s", logs.shown(did="evict", key=key, blocks=blocks, by=call.peer))
         if any(map(Catalog(pool, None if wanted.keep_disk else self._index()).get, (*wanted.keys, *extras))):
             hint = "Retry with the prompt's text or token IDs when its requests have finished."
@@ -188,24 +181,17 @@ class BlocksService:
         # The disk tier deletes its copy of a block that is evicted explicitly. To keep the disk copies, report this eviction as
         # caused by memory pressure (``Removal.NEEDED``).
         if keep_disk:
-            return self._state.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
-        return await self._deleter.delete(keys) if self._deleter else 0
+            return self.state.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
+        return await self.deleter.delete(keys) if self.deleter else 0
 
     async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
         """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""
-        num_blocks, released = self._state.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
-        forgotten = [key for key in released if self._keeper and self._keeper.forget(key)]
+        num_blocks, released = self.state.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
+        forgotten = [key for key in released if self.keeper and self.keeper.forget(key)]
         if num_blocks:
             return num_blocks
-        catalog = Catalog(self._view_pool()[0], self._index())
+        catalog = Catalog(self.state.last_generation.store.allocator, self._index())
         return sum([len(await catalog.find_chain(key.hex())) for key in forgotten])
 
-    def _view_pool(self) -> tuple[BlockPool, float]:
-        """Return the block allocator and the current time, for use outside the store's lock.
-
-        Callers may look up blocks, but must not iterate over its dictionaries, which other threads may change.
-        """
-        return self._state.last_generation.store.ask(lambda pool, now: (pool, now))
-
     def _index(self) -> DiskIndex | None:
-        return self._disk.index() if self._disk else None
+        return self.disk.index() if self.disk else None

@@ -37,7 +37,7 @@ class Deleter:
         storage = self.gate.order.storage
         if self.disk is not None or (storage is not None and storage.may_have_to_save):
             return False
-        if (evicted := self.state.last_generation.store.evict_values(message)) is None:
+        if (evicted := self.state.last_generation.store.ask(lambda pool, _: pool.evict_values(message))) is None:
             return False
         response, heads = evicted
         self.gate.record_unpinned_deletes(heads)

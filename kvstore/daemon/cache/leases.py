@@ -7,7 +7,7 @@ deletion can arrive during the restore. The statistics are recorded after the re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,11 +26,12 @@ from kvferry.kvstore.daemon.cache.writes import add_tail
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
-from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.replication.puller import Puller
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS, CostModel
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer
 from kvferry.kvstore.pool.key_links import KeyLinks
-from kvferry.kvstore.value_heads import VALUES_MODEL, Header, read_header
+from kvferry.kvstore.value_heads import Header, read_header
 from kvferry.types import BlockId, OwnerId, decode_owner, is_probe, request_of
 
 if TYPE_CHECKING:
@@ -46,12 +47,7 @@ _LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 @dataclass(eq=False, kw_only=True)
 class Leases:
-    """Serves the lookups of one cache pool. Event loop only.
-
-    Attributes:
-        pull: Reads a request's missing blocks from the peer that it names.
-        release: Releases an owner's blocks.
-    """
+    """Serves the lookups of one cache pool. Event loop only."""
 
     state: PoolState
     holds: Holds
@@ -66,8 +62,7 @@ class Leases:
     lookups: Lookups
     links: KeyLinks
     costs: CostModel
-    pull: Callable[[Lease], Awaitable[None]]
-    release: Callable[[OwnerId], None]
+    puller: Puller
 
     async def serve(self, request: Lease) -> tuple[BlockId, ...]:
         """Do :meth:`lease` for a client, whose call fails as overloaded while a long restore goes on."""
@@ -108,7 +103,7 @@ class Leases:
         started = self.state.clock.now()
         with self._anchor_tail(request):
             if request.source:
-                await self.pull(request)
+                await self.puller.copy("pull", request.source, request.keys, MAX_READ_SECONDS, request.namespace)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = (request.names, request.shard_salts) if request.names else None
             # A lookup normally waits if the pool lacks free blocks or a storage tier is slow. A lookup of a hybrid model's
@@ -125,7 +120,7 @@ class Leases:
         self.members.require(request.owner)
         self._delay_value_after_freeze(request, held.blocks)
         if held.blocks and checked != (self.gate.order.version, store.position) and self.gate.is_dead(keys[0]):
-            self.release(request.owner)
+            self.members.release(request.owner)
             return self._refuse_dead(keys[0])
         self.holds.retain(request.owner, request.retention_seconds)
         # Record the lookup's statistics after responding, so that this overlaps with the client copying the blocks. After a
@@ -213,11 +208,11 @@ class Leases:
         """
         if not self.gate.is_catching_up:
             return
-        has_only_values = self.state.generation.store.fingerprint.model.startswith(VALUES_MODEL)
+        has_only_values = self.state.generation.store.has_only_values
         holds_head = bool(held) and self._read_header(held[0]) is not None
         if has_only_values or request.whole_value or holds_head:
             if held:
-                self.release(request.owner)
+                self.members.release(request.owner)
             self.gate.require_caught_up()
 
     def _refuse_dead(self, key: BlockKey) -> tuple[()]:

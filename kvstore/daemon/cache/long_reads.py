@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from kvferry.common.waiting import ignore_outcome
 from kvferry.errors import CancelledByCallerError, OverloadedError
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.types import OwnerId
@@ -79,7 +80,7 @@ class LongReads:
             del self._reads[owner]
             read.stop_timer()
             read.task.cancel()
-            read.task.add_done_callback(_ignore_outcome)
+            read.task.add_done_callback(ignore_outcome)
             read.task.add_done_callback(lambda _: read.may_respond.set())  # It may not have started.
 
     def _abandon(self, owner: OwnerId, read: _Read) -> None:
@@ -94,8 +95,3 @@ async def _run(work: Callable[[], Coroutine[None, None, T]], may_respond: asynci
         return await work()
     finally:
         may_respond.set()
-
-
-def _ignore_outcome(task: asyncio.Task[Any]) -> None:
-    if not task.cancelled():
-        task.exception()

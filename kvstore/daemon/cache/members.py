@@ -18,9 +18,11 @@ from itertools import count
 
 from kvferry.common.supervisor import essential
 from kvferry.control import Attached
-from kvferry.errors import PeerUnavailableError, Stage, Where
+from kvferry.errors import PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession, supports_order
+from kvferry.kvstore.value_heads import HEADER_BYTES
+from kvferry.layout import CROSS_LAYER
 from kvferry.node import WorkerInfo
 from kvferry.types import OwnerId, Role, decode_owner, membership_of, prefill_owner, request_of
 
@@ -43,7 +45,7 @@ class Members:
 
     def __init__(self, node: BasePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
-        self._release = release
+        self.release = release
         self._engines: dict[str, _Engine] = {}
         self._shared: tuple[WorkerSession, Attached] | None = None
         self._joining = asyncio.Lock()
@@ -96,8 +98,22 @@ class Members:
         membership = membership_of(owner)
         if membership and all(engine.membership != membership for engine in self._engines.values()):
             if self._node.state.session_or_none is not None:
-                self._release(owner)
+                self.release(owner)
             raise self._make_unavailable("the engine has detached from the store")
+
+    def require_store(self, owner: OwnerId) -> Store:
+        """Do :meth:`require` for a call on values, and return the pool's blocks. Raises ProtocolError if it cannot have any."""
+        state = self._node.state
+        state.require_allocator(engine=False)
+        self.require(owner)
+        store = state.generation.store
+        if state.worker.role is not Role.STORE or store.layout.order != CROSS_LAYER or store.block_bytes < HEADER_BYTES:
+            raise ProtocolError(f"{state.address} cannot have values", why="it is not a client's store pool")
+        return store
+
+    def release_soon(self, owner: OwnerId) -> None:
+        """Release blocks only after the response, so that the work overlaps with the client preparing its next call."""
+        asyncio.get_running_loop().call_soon(self._release_from, self._node.state.store_or_none, owner)
 
     @essential("the release of departed engines' blocks")
     async def run(self) -> None:
@@ -105,6 +121,10 @@ class Members:
         while await self._node.has_fences.wait():
             await asyncio.sleep(_POLL_SECONDS)
             self._lift_fences()
+
+    def _release_from(self, store: Store | None, owner: OwnerId) -> None:
+        if store is self._node.state.store_or_none:
+            self.release(owner)
 
     def _drop(self, membership: int, session: WorkerSession) -> None:
         self._node.mappings.leave(membership)
@@ -116,7 +136,7 @@ class Members:
             self._node.has_fences.set()
         if self._engines:
             for owner in owners:
-                self._release(owner)
+                self.release(owner)
         else:
             self._shared = None
             self._node.detach(session)

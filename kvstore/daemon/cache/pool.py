@@ -38,12 +38,12 @@ class CachePool(BasePool):
 
     Attributes:
         open_tiers: Opens the pool's disk tier and object store tier.
-        replicas: The number of hot prefixes that the pool has copied to peers.
     """
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
     max_retention_seconds: float = 24 * 3600.0
     order: Order = field(default_factory=lambda: Order(SystemClock()))
+    reads: ReadCounters = field(init=False, default_factory=ReadCounters)
     gate: Gate = field(init=False)
     deleter: Deleter = field(init=False)
 
@@ -52,9 +52,7 @@ class CachePool(BasePool):
         self.holds.max_retention_seconds = self.max_retention_seconds
         self.pending_writes = PendingWrites(self._count_prefix)
         self.costs = CostModel()
-        self.reads = ReadCounters()
         self.backlogs: WeakValueDictionary[str, Backlog] = WeakValueDictionary()
-        self.replicas = 0
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links.is_stored = self._is_stored
         self.gate = Gate(self.state, self.order)
@@ -87,7 +85,7 @@ class CachePool(BasePool):
             disk_error=self.disk.describe_failure() if self.disk else "",
             objects=self.objects.use() if self.objects else None,
             reads=self.reads.counts(),
-            replicas=self.replicas,
+            replicas=self.reads.num_replicas,
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
             client_salts=self.links.client_salts,

@@ -6,17 +6,21 @@ A block is obsolete once a client has overwritten or deleted its key, or a bulk 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from itertools import compress
 
+from kvferry.common.pacing import pace, pace_slices
 from kvferry.common.supervisor import essential
 from kvferry.common.waiting import wait_for_event
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
 from kvferry.kvstore.daemon.order.gate import MAX_DISCARDED, Gate, find_certain_time, hash_tenant
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.records import NO_TENANT
@@ -47,16 +51,12 @@ class Sweeper:
         self._disk = disk
         self._order = gate.order
         self._logs = (*gate.order.logs, gate.order.late, gate.order.recovered)
-        self._swept: dict[Scope, Floor] = {}
-        self._num_erased: dict[Scope, int] = {}
-        # The scopes, such as a tenant or a model, for which a second erase arrived while the first was still removing blocks.
-        # Their reported count of erased blocks covers both erases, instead of restarting from 0.
-        self._overtaken: set[Scope] = set()
+        self._changed = gate.order.watch()
         self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
         self._num_unscanned = 0  # The blocks ahead of the running scan, less those that its current step has evicted.
         self._takes_nearly_all = False  # Whether that scan leaves fewer blocks than the pool's journal has events.
         self._order.on_floor.append(self._void_writes)
-        self._order.reporters.append(self.report)
+        self._eraser = Eraser("memory", gate.order, self._apply_floors, amend=self._amend_report)
 
     async def run(self) -> None:
         """Remove stale blocks from memory and disk, until this task is cancelled.
@@ -64,10 +64,11 @@ class Sweeper:
         A block is stale if its data was overwritten, deleted by key, or erased in bulk, for example for a whole tenant.
         """
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._eraser.run())
             group.create_task(self._sweep_memory())
             group.create_task(self._sweep_disk())
 
-    def report(self, floor: Floor) -> TierErasure:
+    def _amend_report(self, floor: Floor, report: TierErasure) -> TierErasure:
         store = self._state.store_or_none
         scope = floor.scope
         if store is None or self._state.is_engine_managed:
@@ -75,9 +76,9 @@ class Sweeper:
         num_unattributed = 0
         if scope.tenant and scope.weights in ("", store.weights):
             num_unattributed = store.ask(lambda pool, _: pool.quotas.blocks(NO_NAMESPACE))
-        is_done = self._swept.get(scope) == floor and not self._held and not store.has_void_holds()
+        is_done = report.is_done and not self._held and not store.has_void_holds()
         num_left = 0 if is_done else self._num_unscanned + len(self._held)
-        return TierErasure("memory", is_done, self._num_erased.get(scope, 0), num_unattributed, num_left=num_left)
+        return replace(report, is_done=is_done, num_unattributed=num_unattributed, num_left=num_left)
 
     def _void_writes(self) -> None:
         """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
@@ -92,38 +93,24 @@ class Sweeper:
 
     @essential("the removal of deleted blocks from memory")
     async def _sweep_memory(self) -> None:
-        changed = self._order.watch()
         positions = dict.fromkeys(self._logs, 1)
-        floors_version = 0
         while True:
-            changed.clear()
-            if floors_version != self._order.floors.version:
-                floors_version = self._order.floors.version
-                await self._apply_floors()
-            for changes in self._logs:
-                end = changes.end
-                for start in range(max(positions[changes], changes.start), end, _SLICE):
-                    await self._discard(partial(self._select_dead, self._read_changes(changes, start, end)))
-                    await asyncio.sleep(0)
-                positions[changes] = end
-            held = list(self._held)
-            for start in range(0, len(held), _SLICE):
-                await self._discard(partial(self._select_dead, held[start : start + _SLICE]))
-                await asyncio.sleep(0)
+            self._changed.clear()
+            async for stamps in pace(self._read_changes(positions)):
+                await self._discard(partial(self._select_dead, stamps))
+            async for held in pace_slices(list(self._held), _SLICE):
+                await self._discard(partial(self._select_dead, held))
             await asyncio.sleep(_BATCH_SECONDS)
-            await wait_for_event(changed, _RETRY_SECONDS if self._held else None)
+            await wait_for_event(self._changed, _RETRY_SECONDS if self._held else None)
 
-    async def _apply_floors(self) -> None:
-        for floor in self._order.floors:
-            if self._swept.get(floor.scope) != floor:
-                if floor.scope not in self._overtaken:
-                    self._num_erased[floor.scope] = 0
-                if (store := self._state.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
-                    await self._apply_floor(store, floor)
-                self._swept[floor.scope] = floor
-                self._overtaken.discard(floor.scope)
-                if self._order.floors.get(floor.scope) != floor:
-                    self._overtaken.add(floor.scope)
+    @essential("the removal of erased blocks from memory")
+    async def _apply_floors(self, cutoffs: Cutoffs) -> None:
+        for floor in cutoffs:
+            if (store := self._state.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
+                await self._apply_floor(store, floor)
+            self._eraser.finish(floor)
+            self._changed.set()  # Blocks that were in use are retried like deleted ones.
+        await asyncio.sleep(_BATCH_SECONDS)
 
     async def _apply_floor(self, store: Store, floor: Floor) -> None:
         scope = floor.scope
@@ -173,9 +160,8 @@ class Sweeper:
         later = store.ask(lambda pool, _: pool.list_keys(start, SCAN_BLOCKS, tenant, after=certain_time))
         if scope.marker:
             later = [key for key in later if get_marker(key) == scope.marker]
-        for first in range(0, len(later), _SLICE):
-            await self._discard(partial(self._gate.select_removed, later[first : first + _SLICE], scope), scope)
-            await asyncio.sleep(0)
+        async for keys in pace_slices(later, _SLICE):
+            await self._discard(partial(self._gate.select_removed, keys, scope), scope)
 
     def _skip_named_on_disk(self, keys: list[BlockKey]) -> list[BlockKey]:
         """Return ``keys`` without the blocks whose tenant is recorded on the disk."""
@@ -207,7 +193,7 @@ class Sweeper:
                 self._held.update(dict.fromkeys(held))
                 num_discarded += len(held)
             if scope is not None:
-                self._num_erased[scope] += num_discarded
+                self._eraser.num_erased[scope] += num_discarded
                 self._num_unscanned = max(0, self._num_unscanned - num_discarded)
             if scope is not None or not is_complete:
                 await self._wait_for_readers(store, num_discarded)
@@ -245,11 +231,8 @@ class Sweeper:
                 positions = dict.fromkeys(self._logs, 1)
             started = self._order.clock.stamp()
             left = await self._remove_from_disk(disk, index, left) if left else {}
-            for changes in self._logs:
-                end = changes.end
-                for start in range(max(positions[changes], changes.start), end, _SLICE):
-                    left |= await self._remove_from_disk(disk, index, self._read_changes(changes, start, end))
-                positions[changes] = end
+            for stamps in self._read_changes(positions):
+                left |= await self._remove_from_disk(disk, index, stamps)
             store = self._state.store_or_none
             if store is not None and disk.index() is index and disk.is_whole and disk.stored() is not store:
                 gaps = self._gate.update_disk_gaps(store)
@@ -280,15 +263,19 @@ class Sweeper:
         await disk.delete(dead)
         return {head: stamps[head] for head in dead if has_old_record(head)}
 
-    def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
-        """Read one batch from a log of clients' puts or deletes, and return when each affected key-value entry was changed.
+    def _read_changes(self, positions: dict[ChangeLog, int]) -> Iterator[dict[BlockKey, int]]:
+        """Read the logs of clients' puts and deletes from ``positions`` on, and advance those. Yield when each value was changed.
 
-        An entry can span several blocks, so the result identifies it by the key of its first block. Changes made through this
+        A value can span several blocks, so each batch identifies it by the key of its first block. Changes made through this
         pool are left out.
         """
-        rows, origins = changes.read(start, min(start + _SLICE, end))
-        rows = rows[origins != self._gate.origin]
-        return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))
+        for changes, position in positions.items():
+            end = changes.end
+            for start in range(max(position, changes.start), end, _SLICE):
+                rows, origins = changes.read(start, min(start + _SLICE, end))
+                rows = rows[origins != self._gate.origin]
+                yield dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))
+            positions[changes] = end
 
 
 def _list_tenants(after: Namespace | None, pool: BlockPool, _: float) -> list[Namespace]:

@@ -16,14 +16,17 @@ from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.cache.deleter import Deleter
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
-from kvferry.kvstore.daemon.cache.value_pool import MAX_BLOCKS, ValuePool
+from kvferry.kvstore.daemon.cache.members import Members
+from kvferry.kvstore.daemon.cache.writes import MAX_BLOCKS, count_room
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.holds import Holds
+from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.native_pool import IS_AVAILABLE, read_lookup
 from kvferry.kvstore.pool.values import FoundValues
 from kvferry.kvstore.value_batches import DEFERRED, MISSING, HeldValues, LeaseValues
+from kvferry.kvstore.value_heads import read_keys
 from kvferry.types import BlockId, RequestId, member_owner, membership_of, request_of
 
 _MAX_RESTORES = 8  # A batch uses at most half of the restorer's concurrency.
@@ -58,7 +61,8 @@ class ValueReads:
         own_directory: The directory, if it is in this process and the pool has no bucket. A miss then needs no wait.
     """
 
-    pool: ValuePool
+    state: PoolState
+    members: Members
     holds: Holds
     gate: Gate
     deleter: Deleter
@@ -72,7 +76,7 @@ class ValueReads:
 
     def answer_lookup(self, message: bytes, respond: Callable[[bytes], None], *, is_put: bool = False) -> bool:
         """Answer an encoded lookup, or a put of values that are all whole, in the native core. Return False if it cannot."""
-        state = self.pool.state
+        state = self.state
         generation = state.generation_or_none
         # The disk tier learns of a lookup's retention time only from a hold.
         if generation is None or state.session_or_none is None or not IS_AVAILABLE or (self.disk is not None and not is_put):
@@ -86,7 +90,7 @@ class ValueReads:
         min_stamp = self.gate.find_safe_stamp(store.weights, namespace, markers)
         finding = (generation.arena.data, store.block_bytes, MAX_BLOCKS, min_stamp, self.gate.order.list_used_logs())
         query = (request, *finding, self.holds.max_retention_seconds, self._may_restore, respond, get_tenant(namespace))
-        if (answer := store.answer_lookup(query)) is not None:
+        if (answer := store.ask(lambda pool, now: pool.answer_lookup(query, now))) is not None:
             self.lookups.count_values(namespace, *answer)
         return answer is not None
 
@@ -97,10 +101,10 @@ class ValueReads:
         """
         owner = request.owner
         namespace = request.namespace
-        store = self.pool.require_store(owner)
+        store = self.members.require_store(owner)
         if owner in self.long_reads:
             return False
-        found = self._find(request, request.heads, MAX_BLOCKS if request.only_sizes else self.pool.count_room(store, namespace))
+        found = self._find(request, request.heads, MAX_BLOCKS if request.only_sizes else count_room(store, namespace))
         sizes = found.sizes
         missing = found.absent
         if missing and self._may_restore(missing):
@@ -115,7 +119,7 @@ class ValueReads:
         if blocks:
             store.ask(lambda pool, _: pool.count_lookup(pool.keys_of(owner)))
             if request.only_sizes:
-                self.pool.release(owner)
+                self.members.release(owner)
         self._count(request, found, missing)
         return True
 
@@ -125,18 +129,18 @@ class ValueReads:
         if self.try_read(request, responses.append):
             return responses[0]
         read = await self.long_reads.serve(request.owner, partial(self._fill_misses, request))
-        store = self.pool.require_store(request.owner)
+        self.members.require_store(request.owner)
         if request.only_sizes:
-            self.pool.release_soon(store, request.owner)
+            self.members.release_soon(request.owner)
         return HeldValues(tuple(read.sizes.values()), () if request.only_sizes else read.blocks)
 
     async def _fill_misses(self, request: LeaseValues) -> _Read:
-        room = self.pool.count_room(self.pool.require_store(request.owner), request.namespace)
-        read = _Read(request, room, self.pool.state.clock.now() + _START_SECONDS, dict.fromkeys(request.heads, DEFERRED))
+        room = count_room(self.members.require_store(request.owner), request.namespace)
+        read = _Read(request, room, self.state.clock.now() + _START_SECONDS, dict.fromkeys(request.heads, DEFERRED))
         found = self._take(read, request.heads)
         if not found.num_blocks and not found.partial and len(read.sizes) > 1:
             found = await self._read_from_peers(read)
-            read.deadline = self.pool.state.clock.now() + _START_SECONDS
+            read.deadline = self.state.clock.now() + _START_SECONDS
         # Only a value's head has the keys of its other blocks.
         if not found.num_blocks and not found.partial and DEFERRED in read.sizes.values():
             found = await self._restore_each(read, {head: (head,) for head, size in read.sizes.items() if size == DEFERRED})
@@ -159,7 +163,7 @@ class ValueReads:
 
     def _take(self, read: _Read, heads: Sequence[BlockKey]) -> FoundValues:
         """Hold values that are whole in memory, and enter them in the response."""
-        store = self.pool.require_store(read.request.owner)
+        store = self.members.require_store(read.request.owner)
         found = self._find(read.request, heads, read.room)
         if found.num_blocks:
             read.blocks = self._hold(store, read.request, found, counts=False)
@@ -168,7 +172,7 @@ class ValueReads:
         read.partial.clear()
         for head, block in zip(found.partial, store.find(found.partial), strict=True):
             if block is not None:
-                read.partial[head] = self.pool.read_chain(head, block, store.layout.blocks)
+                read.partial[head] = self._read_chain(head, block, store.layout.blocks)
         return found
 
     async def _read_from_peers(self, read: _Read) -> FoundValues:
@@ -182,20 +186,26 @@ class ValueReads:
         self._count(request, found, missing)
         return found
 
+    def _read_chain(self, head: BlockKey, block: BlockId, max_blocks: int) -> tuple[BlockKey, ...]:
+        """Return the keys of the value that starts in ``block``, or none if it has more than ``max_blocks``."""
+        generation = self.state.generation
+        memory = generation.arena.data
+        return read_keys(memory, head, block, generation.store.block_bytes, max_blocks)[1]
+
     def _count(self, request: LeaseValues, found: FoundValues, missing: list[BlockKey]) -> None:
         if missing:
-            self.pool.state.generation.store.ask(lambda pool, _: pool.count_value_misses(missing))
+            self.state.generation.store.ask(lambda pool, _: pool.count_value_misses(missing))
         self.lookups.count_values(request.namespace, found.num_blocks, missing)
 
     def _may_restore(self, absent: list[BlockKey]) -> bool:
         """Return False if it is certain that no other tier has any of the heads ``absent``."""
-        if self.own_directory is None or self.own_directory.may_others_have(absent, self.pool.state.address):
+        if self.own_directory is None or self.own_directory.may_others_have(absent, self.state.address):
             return True
         return len(self._skip_on_disk(absent)) < len(absent)
 
     def _list_absent(self, heads: Sequence[BlockKey]) -> list[BlockKey]:
         """Return the heads that are neither in memory nor on a disk."""
-        blocks = self.pool.state.generation.store.find(heads)
+        blocks = self.state.generation.store.find(heads)
         return self._skip_on_disk([head for head, block in zip(heads, blocks, strict=True) if block is None])
 
     def _skip_on_disk(self, heads: list[BlockKey]) -> list[BlockKey]:
@@ -208,7 +218,7 @@ class ValueReads:
     async def _restore_each(self, read: _Read, wanted: Mapping[BlockKey, _Keys]) -> FoundValues:
         """Restore the ``wanted`` blocks of each head, and take the values that are then whole. Enter the missing ones too."""
         request = read.request
-        store = self.pool.state.generation.store
+        store = self.state.generation.store
         remaining = iter(wanted.items())
         restored: set[BlockKey] = set()
         held = ExitStack()
@@ -223,14 +233,14 @@ class ValueReads:
             if blocks:
                 held.callback(store.release, owner)
             # A head that names other blocks than ``keys`` belongs to a value that has just replaced this one.
-            if blocks and (len(blocks) == len(keys) or self.pool.read_chain(head, blocks[0], store.layout.blocks) != keys):
+            if blocks and (len(blocks) == len(keys) or self._read_chain(head, blocks[0], store.layout.blocks) != keys):
                 restored.add(head)
             else:
                 read.sizes[head] = MISSING
 
         async def work() -> None:
             for head, keys in remaining:
-                if len(restored) >= read.room or self.pool.state.clock.now() > read.deadline:
+                if len(restored) >= read.room or self.state.clock.now() > read.deadline:
                     return
                 await restore(head, keys)
 

@@ -4,18 +4,19 @@ An engine that computes in the pool's own blocks *seals* them and goes on using 
 *reserves* and then *commits* them. Only a seal updates the estimate of prefill time per block, from which the sidecar decides
 whether to fetch blocks or let the engine recompute them. Copying is so fast that, if it counted as prefill, fetching from a peer
 would never seem worthwhile.
+
+Values are reserved and committed in batches (see ``kvstore.value_batches``). One owner holds all blocks of a batch.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
-from kvferry.errors import ProtocolError, Stage, Where
-from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.errors import CancelledByCallerError, ProtocolError, Stage, Where
+from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.blocks.store import Store
@@ -29,22 +30,29 @@ from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
-from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.pool.key_links import KeyLinks
-from kvferry.kvstore.value_heads import is_head
+from kvferry.kvstore.value_batches import CommitValues, HeldValues, ReserveValues, plan_reservation
+from kvferry.kvstore.value_heads import is_head, read_chains
 from kvferry.types import BlockId, OwnerId, Role, request_of
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
+# A batch of several values takes at most this share of the available blocks and of its tenant's quota. That leaves room for other
+# callers, and gives the disk time to copy one batch before the next ones evict it.
+_MAX_SHARE = 1 / 4
+MAX_BLOCKS = 4096
+"""This bounds how long a batch of several values blocks the event loop."""
+
+_Keys = tuple[BlockKey, ...]
+
 
 @dataclass(eq=False, kw_only=True)
 class Writes:
-    """Serves the writes to one cache pool. ``forget`` ends an owner's unfinished work. Event loop only."""
+    """Serves the writes to one cache pool. Event loop only."""
 
     state: PoolState
     holds: Holds
-    pushes: OutgoingTransfers
     members: Members
     gate: Gate
     deleter: Deleter
@@ -57,7 +65,7 @@ class Writes:
     lookups: Lookups
     links: KeyLinks
     costs: CostModel
-    forget: Callable[[OwnerId], None]
+    _waiting: set[OwnerId] = field(default_factory=set)
 
     async def reserve(self, request: Acquire) -> Acquired:
         self.state.require_allocator(engine=False)
@@ -95,9 +103,7 @@ class Writes:
             return
         self.state.generation.store.seal(request.owner, request.blocks, request.keys)
         must_save = is_value and self.gate.stamp_put(request.keys[0], request.blocks[0])
-        self.forget(request.owner)
-        # Release the blocks only after responding, so that the work overlaps with the client preparing its next call.
-        asyncio.get_running_loop().call_soon(self.pushes.release, request.owner, self.state.generation)
+        self.members.release_soon(request.owner)
         if must_save:
             await self.gate.save_put()
 
@@ -125,6 +131,47 @@ class Writes:
             self.gate.stamp_put(request.keys[0], request.blocks[0])
         self.costs.computed(request.owner, len(request.blocks), self.state.clock.now())
 
+    def cancel(self, owner: OwnerId) -> None:
+        """Keep a waiting call of ``owner`` from taking blocks, because its release has arrived already."""
+        self._waiting.discard(owner)
+
+    def try_reserve_values(self, request: ReserveValues, respond: Callable[[HeldValues], None]) -> bool:
+        """Do :meth:`reserve_values` and respond, unless prefetches may be in the way."""
+        if is_idle := self.prefetcher.is_idle:
+            respond(self._allocate(request, *self._plan(request)))
+        return is_idle
+
+    async def reserve_values(self, request: ReserveValues) -> HeldValues:
+        sizes, num_blocks = self._plan(request)
+        if num_blocks:
+            await self._make_room(request.owner, num_blocks)
+        return self._allocate(request, sizes, num_blocks)
+
+    def try_commit_values(self, request: CommitValues, respond: Callable[[_Keys], None]) -> bool:
+        """Do :meth:`commit_values` and respond, unless that has to wait for a disk or for the removal of another version."""
+        if self.disk is not None or self._list_taken(request.heads):
+            return False
+        self._publish(request.owner, self._read_written(request))
+        respond(())
+        self.members.release(request.owner)
+        return True
+
+    async def commit_values(self, request: CommitValues) -> _Keys:
+        """Publish the written values in place of any versions that have arrived since. Return the heads to write again."""
+        values = self._read_written(request)
+        if taken := self._list_taken(request.heads):
+            async with limit_removal():
+                for head in taken:
+                    await self.deleter.retire_head(head)
+            # A version may have returned during the wait for a later head. Waiting again for that one might never end.
+            taken = self._list_taken(request.heads)
+        self.members.require_store(request.owner)
+        must_save = self._publish(request.owner, {head: value for head, value in values.items() if head not in taken})
+        self.members.release_soon(request.owner)
+        if must_save:
+            await self.gate.save_put()
+        return tuple(taken)
+
     async def _prepare_seal(self, request: Seal) -> bool:
         """Validate a Seal or Commit RPC, which caches written blocks, and return whether they are a client's new value.
 
@@ -145,11 +192,52 @@ class Writes:
         if not is_head(generation.arena, store.layout, first[0]):
             return False
         store.ask(lambda pool, _: pool.policy.expect_values())
-        if store.count_prefix(request.keys[:1]) or (self.disk and self.disk.may_have(request.keys[0])):
+        if self._list_taken(request.keys[:1]):
             async with limit_removal():
                 await self.deleter.retire_head(request.keys[0])
             self.members.require(request.owner)
         return True
+
+    def _plan(self, request: ReserveValues) -> tuple[tuple[int, ...], int]:
+        store = self.members.require_store(request.owner)
+        room = count_room(store, request.namespace) if len(request.heads) > 1 else 1
+        return plan_reservation(request.sizes, self.gate.probe(request.heads), room, store.block_bytes)
+
+    def _allocate(self, request: ReserveValues, sizes: tuple[int, ...], num_blocks: int) -> HeldValues:
+        if not num_blocks:
+            return HeldValues(sizes, ())
+        reserved = self.state.generation.store.acquire(request.owner, (), num_blocks, request.namespace)
+        self.holds.retain(request.owner, request.retention_seconds)
+        self.links.note_write_salt(request.key_salt)
+        self.lookups.note_write(request_of(request.owner), request.namespace)
+        return HeldValues(sizes, reserved.blocks)
+
+    def _publish(self, owner: OwnerId, values: dict[BlockKey, tuple[int, _Keys]]) -> bool:
+        """Seal and stamp the values. Return whether their records must reach a disk before the response."""
+        is_sealed = self.state.generation.store.seal_chains(owner, dict(values.values()))
+        self.pending_writes.note_sealed()
+        return is_sealed and self.gate.stamp_puts(tuple(values))
+
+    async def _make_room(self, owner: OwnerId, num_blocks: int) -> None:
+        """Abort prefetches that are in the way. Raises CancelledByCallerError if the client releases ``owner`` meanwhile."""
+        self._waiting.add(owner)
+        try:
+            await self.prefetcher.make_room((), num_blocks)
+            if owner not in self._waiting:
+                raise CancelledByCallerError(f"{owner} was cancelled")
+            self.members.require_store(owner)
+        finally:
+            self._waiting.discard(owner)
+
+    def _read_written(self, request: CommitValues) -> dict[BlockKey, tuple[int, _Keys]]:
+        store = self.members.require_store(request.owner)
+        return read_chains(self.state.generation.arena.data, request.heads, store.blocks_of(request.owner), store.block_bytes)
+
+    def _list_taken(self, heads: _Keys) -> list[BlockKey]:
+        """Return the heads that are in memory or may be on disk."""
+        disk = self.disk
+        blocks = self.state.generation.store.find(heads)
+        return [head for head, block in zip(heads, blocks, strict=True) if block is not None or (disk and disk.may_have(head))]
 
 
 def add_tail(store: Store, objects: ObjectTier | None, owner: OwnerId, boundary: BlockKey, num_blocks: int) -> None:
@@ -162,3 +250,10 @@ def add_tail(store: Store, objects: ObjectTier | None, owner: OwnerId, boundary:
     store.ask(lambda pool, _: pool.add_tail(boundary, keys))
     if objects is not None and len(keys) == num_blocks:
         objects.note_tail(boundary, keys)
+
+
+def count_room(store: Store, namespace: Namespace) -> int:
+    """Return the number of blocks that a batch of values may take. Its first value may exceed that."""
+    quota = store.allocator.quotas.limits.get(get_tenant(namespace), store.layout.blocks)
+    share = int(min(store.available, quota) * _MAX_SHARE)
+    return max(1, min(share, MAX_BLOCKS))

@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 
 from kvferry.common import logs
 from kvferry.common.backoff import double_delay
@@ -27,6 +28,7 @@ _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 30.0
 
 
+@dataclass(eq=False)
 class Eraser:
     """Carries out operators' requests to erase a tenant's or model's data in one storage tier. Event loop only.
 
@@ -38,34 +40,30 @@ class Eraser:
     Attributes:
         left: The number of blocks that remained after the last ``sweep``, by (model digest, whether their tenant is known). The
             tier sets it, so that progress reports can count the blocks that could not be attributed.
+        num_erased: The number of blocks that each erase has removed so far.
         pending: The erases that a running or later ``sweep`` has yet to finish.
     """
 
-    def __init__(
-        self,
-        tier: str,
-        order: Order,
-        sweep: Callable[[Cutoffs], Awaitable[None]],
-        describe_obstacle: Callable[[], str] = str,
-        amend: Callable[[Floor, TierErasure], TierErasure] = lambda _, report: report,
-    ) -> None:
+    tier: str
+    order: Order
+    sweep: Callable[[Cutoffs], Awaitable[None]]
+    describe_obstacle: Callable[[], str] = str
+    amend: Callable[[Floor, TierErasure], TierErasure] = lambda _, report: report
+
+    def __post_init__(self) -> None:
         self.left: Counter[tuple[str, bool]] = Counter()
         self.pending: Cutoffs = {}
-        self._tier = tier
-        self._floors = order.floors
-        self._sweep = sweep
-        self._describe_obstacle = describe_obstacle
-        self._amend = amend
+        self._floors = self.order.floors
         self._swept: dict[Scope, Floor] = {}
-        self._num_erased: Counter[Scope] = Counter()
+        self.num_erased: Counter[Scope] = Counter()
         # The last completed request to erase each tenant's or model's data. It is kept to recognize a new request for the same
         # data, whose count of erased blocks must start at zero.
         self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._failed: Cutoffs = {}  # The erases that ``_problem`` is about. A later one has yet to be tried.
         self._wakeup = asyncio.Event()
-        order.on_floor.append(self._note_floor)
-        order.reporters.append(self.report)
+        self.order.on_floor.append(self._note_floor)
+        self.order.reporters.append(self.report)
 
     def count(self, weights: str, tenant: int | None, num_blocks: int) -> None:
         """Add ``num_blocks`` deleted blocks to the progress counter of each bulk deletion (erase) that covers them.
@@ -74,7 +72,7 @@ class Eraser:
         """
         for scope in dict.fromkeys((Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))):
             if self._floors.get(scope) is not None:
-                self._num_erased[scope] += num_blocks
+                self.num_erased[scope] += num_blocks
 
     def record(self, tally: Tally) -> None:
         """Update the reported progress of erase requests with the numbers of blocks that a disk scan has deleted and kept."""
@@ -107,11 +105,11 @@ class Eraser:
                 num_unattributed += num_blocks
         is_done = self._swept.get(scope) == floor
         error = self._problem if floor in self._failed else ""
-        problem = "" if is_done else error or self._describe_obstacle()
+        problem = "" if is_done else error or self.describe_obstacle()
         stored = {weights for weights, _ in +self.left if scope.weights} - {UNKNOWN_WEIGHTS}
-        num_erased = self._num_erased[scope]
-        report = TierErasure(self._tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
-        return self._amend(floor, report)
+        num_erased = self.num_erased[scope]
+        report = TierErasure(self.tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
+        return self.amend(floor, report)
 
     @restarting("erasing")
     async def run(self) -> None:
@@ -131,7 +129,7 @@ class Eraser:
                 self._problem = f"{error.directory}: {error}" if isinstance(error, DirectoryError) else str(error)
                 self._failed = pending
                 if not pause:
-                    log.warning("erased data cannot be removed yet: %s", logs.shown(tier=self._tier, why=error))
+                    log.warning("erased data cannot be removed yet: %s", logs.shown(tier=self.tier, why=error))
                 pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
             except Exception:
                 self._problem = "an internal error, which the sidecar's log describes"
@@ -142,7 +140,7 @@ class Eraser:
     async def _sweep_pending(self, pending: Cutoffs) -> None:
         swept = self._swept
         if pending:
-            await self._sweep(pending)
+            await self.sweep(pending)
             swept.update((floor.scope, floor) for floor in pending)
             self._finished.update((floor.scope, floor) for floor in pending if self._floors.get(floor.scope) == floor)
             self._update_pending()
@@ -156,7 +154,7 @@ class Eraser:
         for scope, floor in list(self._finished.items()):
             if self._floors.get(scope) is not floor:
                 del self._finished[scope]
-                del self._num_erased[scope]
+                del self.num_erased[scope]
         self._problem = ""
         self._update_pending()
         self._wakeup.set()

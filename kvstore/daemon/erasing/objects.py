@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 
+from kvferry.common.pacing import pace
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError
@@ -72,7 +73,7 @@ class BucketFloors:
         self.bucket = bucket
         self._now = asyncio.get_running_loop().time
         self._eraser = Eraser("object store", order, self._sweep, self._describe_obstacle, self._amend_report)
-        self._ledger = SharedLedger(order, bucket, name, self._eraser.clear_problem)
+        self.ledger = SharedLedger(order, bucket, name, self._eraser.clear_problem)
         self._started_at = self._now()
         self._has_tried = asyncio.Event()
         self._awaited: Mapping[Scope, int] = {}  # The erases for which this sidecar has reached the scan.
@@ -80,14 +81,6 @@ class BucketFloors:
         self._deleted_versions: dict[Scope, KeptVersion] = {}  # Whether the bucket has kept these is yet to be checked.
         self._uploads: deque[_Upload] = deque(maxlen=_MAX_RECENT)
         self._folders_without_values: set[str] = set()
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the bucket's list of bulk deletions (erases) was read recently enough to allow uploads and downloads.
-
-        With an outdated list, the sidecar could upload or serve data that has been erased.
-        """
-        return self._ledger.is_current
 
     @restarting("the polling for the bucket's erases")
     async def run(self) -> None:
@@ -102,9 +95,9 @@ class BucketFloors:
             group.create_task(self._eraser.run())
             while True:
                 with contextlib.suppress(KvferryError):  # The bucket client has logged the error, and the next round retries.
-                    await self._ledger.sync()
+                    await self.ledger.sync()
                 self._has_tried.set()
-                await asyncio.sleep(_SYNC_SECONDS if self.is_current else _RETRY_SECONDS)
+                await asyncio.sleep(_SYNC_SECONDS if self.ledger.is_current else _RETRY_SECONDS)
 
     async def wait_for_start(self) -> None:
         """Wait briefly for the first attempt to read the bucket's list of erases. Call this before caching any blocks.
@@ -114,14 +107,6 @@ class BucketFloors:
         drop valid blocks.
         """
         await wait_for_event(self._has_tried, max(0.0, self._started_at + _START_SECONDS - self._now()))
-
-    async def catch_up(self, seconds: float) -> bool:
-        """Read the bucket's list of erases unless that was done recently, and return whether the local copy is now current."""
-        if not self.is_current:
-            with contextlib.suppress(KvferryError, TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await self._ledger.catch_up()
-        return self.is_current
 
     @contextlib.contextmanager
     def uploading(self, name: str, origin: Origin) -> Iterator[None]:
@@ -140,16 +125,16 @@ class BucketFloors:
             upload.is_finished = True
 
     def _describe_obstacle(self) -> str:
-        return f"{self.bucket.url} cannot be read" if self._has_tried.is_set() and not self.is_current else ""
+        return f"{self.bucket.url} cannot be read" if self._has_tried.is_set() and not self.ledger.is_current else ""
 
     def _amend_report(self, floor: Floor, report: TierErasure) -> TierErasure:
         report = replace(report, note=describe_soft_delete(self.bucket))
         if report.is_done:
             problem = self._version_messages.get(floor.scope, "")
             return replace(report, is_done=not problem, problem=problem)
-        scan = self._ledger.scan
+        scan = self.ledger.scan
         if scan and self._awaited.get(floor.scope) == floor.stamp and scan.covers({floor.scope: floor.stamp}):
-            problem = scan.problem if self._ledger.select_pending({floor.scope: floor.stamp}) else ""
+            problem = scan.problem if self.ledger.select_pending({floor.scope: floor.stamp}) else ""
             return replace(report, num_scanned=scan.num_scanned, problem=report.problem or problem)
         return report
 
@@ -176,11 +161,11 @@ class BucketFloors:
         failures = await self._sweep_uploads(own)
         self._awaited = floors
         await _collect_error(self._sweep_in_turn(floors), object_errors)
-        swept = floors.keys() - self._ledger.select_pending(floors).keys()
+        swept = floors.keys() - self.ledger.select_pending(floors).keys()
         await _collect_error(remove_interrupted_uploads(self.bucket), errors)
         checked = await self._check_versions(swept, object_errors)
         # This also releases the claim. After a failure, another sidecar may have the permissions that this one lacks.
-        await _collect_error(self._ledger.sync(), errors)
+        await _collect_error(self.ledger.sync(), errors)
         uploads = Scan(list(floors.items()), positions={}, failures=failures)
         if failures:
             object_errors.append(PeerUnavailableError(uploads.describe_rest(), why=own.last_error))
@@ -196,7 +181,7 @@ class BucketFloors:
 
         ``floors`` maps each erased scope, such as a tenant or model, to the timestamp before which its data must be deleted.
         """
-        ledger = self._ledger
+        ledger = self.ledger
         self._eraser.left.clear()
         try:
             while ledger.select_pending(floors):
@@ -212,16 +197,16 @@ class BucketFloors:
     async def _claim(self) -> bool:
         """Return whether it is this sidecar's turn to scan."""
         try:
-            if not await self._ledger.sync():
+            if not await self.ledger.sync():
                 return False
             await asyncio.sleep(_SETTLE_SECONDS)
-            return await self._ledger.sync()
+            return await self.ledger.sync()
         except KvferryError:  # A bucket that is full refuses writes, but still deletes.
-            return not self._ledger.is_claimed_by_peer
+            return not self.ledger.is_claimed_by_peer
 
     async def _scan(self) -> None:
         """Continue the fleet's scan, or start one if that does not cover all pending erases."""
-        ledger = self._ledger
+        ledger = self.ledger
         if not (pending := ledger.select_pending(ledger.list_floors())):
             return
         scan = copy.deepcopy(ledger.scan) if ledger.scan and ledger.scan.covers(pending) else Scan(list(pending.items()))
@@ -244,12 +229,8 @@ class BucketFloors:
             ledger.note_swept(scan.list_finished())
 
     async def _sweep_uploads(self, sweep: BucketSweep) -> list[Failure]:
-        dead = []
-        for number, upload in enumerate(list(self._uploads)):
-            if not upload.is_swept and upload.origin.stamp < sweep.find_stamp(upload.name, upload.origin.tenant):
-                dead.append(upload)
-            if not number % _SLICE:
-                await asyncio.sleep(0)
+        unswept = pace([upload for upload in self._uploads if not upload.is_swept], _SLICE)
+        dead = [upload async for upload in unswept if upload.origin.stamp < sweep.find_stamp(upload.name, upload.origin.tenant)]
         while not all(upload.is_finished for upload in dead):  # noqa: ASYNC110 - each has a timeout
             await asyncio.sleep(_SETTLE_SECONDS)
         tenants = {upload.name: upload.origin.tenant for upload in dead}
@@ -267,7 +248,7 @@ class BucketFloors:
         checked: set[Scope] = set()
 
         async def check_scope(scope: Scope, versioning: str) -> None:
-            self._version_messages[scope] = versioning or await describe_kept_versions(self.bucket, scope, self._ledger.kept)
+            self._version_messages[scope] = versioning or await describe_kept_versions(self.bucket, scope, self.ledger.kept)
             checked.add(scope)
 
         async def check_all() -> None:
@@ -283,7 +264,7 @@ class BucketFloors:
     async def _check_deleted_version(self, scope: Scope) -> None:
         deleted = self._deleted_versions[scope]
         if await self.bucket.may_have_version(deleted.name, deleted.version):
-            self._ledger.kept[scope] = deleted
+            self.ledger.kept[scope] = deleted
         del self._deleted_versions[scope]
 
     async def _measure_clock_lead(self) -> int | None:

@@ -6,15 +6,17 @@ An erase or removal records a *floor* on all sidecars: a timestamp that invalida
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass
 from functools import partial
 from itertools import starmap
 from pathlib import Path
 from typing import TypeVar
 
 from kvferry.common import logs
+from kvferry.common.pacing import pace_slices
+from kvferry.common.waiting import move_on_after
 from kvferry.control import Empty
 from kvferry.errors import NotFoundError, OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
@@ -53,29 +55,28 @@ _POLL_SECONDS = 0.02
 _RESULT_SECONDS = 60.0
 _RECENT_SECONDS = 7 * 24 * 3600
 _MAX_RECENT = 1024
-_SLICE = 256
+_SLICE_BYTES = 256 * KEY_BYTES
 _DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Values are deleted from disk in large batches, because each batch syncs the index.
 
 
+@dataclass(eq=False)
 class OrderService:
     """Saves a sidecar's history of puts, deletes and erases, exchanges it with peers, and serves the related RPCs.
 
     The history, ``order``, is how the sidecar recognizes stale copies of stored data. Use this class only on the event loop.
     """
 
-    def __init__(
-        self,
-        order: Order,
-        address: NodeAddress,
-        directory: Directory,
-        channels: Channels,
-        socket_dir: Path,
-        disk_dir: Path | None,
-    ) -> None:
-        self._order = order
-        self._name = address.node
-        self.storage = order.storage = Storage(order, socket_dir, disk_dir)
-        self.exchange = order.exchange = Exchange(order, self.storage, directory, channels, address)
+    order: Order
+    address: NodeAddress
+    directory: Directory
+    channels: Channels
+    socket_dir: Path
+    disk_dir: Path | None
+
+    def __post_init__(self) -> None:
+        self._name = self.address.node
+        self.storage = self.order.storage = Storage(self.order, self.socket_dir, self.disk_dir)
+        self.exchange = self.order.exchange = Exchange(self.order, self.storage, self.directory, self.channels, self.address)
         self._pools: list[tuple[PoolState, Gate]] = []
         self._removals: dict[str, asyncio.Task[tuple[RemovedValues, Callable[[], None]]]] = {}
 
@@ -96,13 +97,12 @@ class OrderService:
 
     async def flush(self) -> None:
         """Before shutdown, save the log of which stored data was written, deleted or erased, and send peers what they lack."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FLUSH_SECONDS):
-                await asyncio.gather(self._save_last(), self.exchange.flush())
+        async with move_on_after(_FLUSH_SECONDS):
+            await asyncio.gather(self._save_last(), self.exchange.flush())
 
     async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
         """Serve the Erase RPC: start an erase unless the request only polls, and return each tier's progress."""
-        order = self._order
+        order = self.order
         scope = request.scope
         await self.exchange.wait_until_current(for_values=False)
         if not request.is_poll:
@@ -122,9 +122,9 @@ class OrderService:
         return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
 
     async def list_erases(self, _request: Empty, _call: rpc.Call) -> tuple[RecentErase, ...]:
-        now = self._order.clock.stamp()
+        now = self.order.clock.stamp()
         erases = []
-        for floor in sorted(self._order.floors, key=lambda each: -each.stamp):
+        for floor in sorted(self.order.floors, key=lambda each: -each.stamp):
             age_seconds = (now - floor.stamp) / SECOND
             if not floor.scope.marker and not floor.scope.weights and age_seconds < _RECENT_SECONDS:
                 erases.append(RecentErase(floor.scope, age_seconds))
@@ -148,16 +148,15 @@ class OrderService:
         return removed
 
     async def _save_last(self) -> None:
-        order = self._order
+        order = self.order
         self.storage.hurry()
         swept_version = -1
         version = order.floors.version
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FLUSH_SECONDS / 2):
-                while any(starmap(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
-                    await asyncio.sleep(_POLL_SECONDS)
-                if await wait_for_tier(order, "disk", order.floors):
-                    swept_version = version
+        async with move_on_after(_FLUSH_SECONDS / 2):
+            while any(starmap(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
+                await asyncio.sleep(_POLL_SECONDS)
+            if await wait_for_tier(order, "disk", order.floors):
+                swept_version = version
         await self.storage.save_last(swept_version)
 
     async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> tuple[Floor, str]:
@@ -170,8 +169,8 @@ class OrderService:
         # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
         # so its own must be later than every peer's clock.
         await exchange.send_to(exchange.peers.values())
-        floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
-        self._order.add_floor(floor, floor.stamp)
+        floor = Floor(scope, self.order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
+        self.order.add_floor(floor, floor.stamp)
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
         return floor, listing_error
 
@@ -192,7 +191,7 @@ class OrderService:
 
         def finish() -> None:
             for (_, gate), heads in zip(pools, found, strict=True):
-                _discard_removed(gate, split_keys(heads[-_SLICE * KEY_BYTES :]), scope)
+                _discard_removed(gate, split_keys(heads[-_SLICE_BYTES:]), scope)
 
         return RemovedValues(num_removed, tuple(problems)), finish
 
@@ -207,7 +206,7 @@ class OrderService:
         exchange = self.exchange
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TTL_SECONDS + 1.0
-        version = self._order.floors.version
+        version = self.order.floors.version
         while True:
             left = [peer for peer in exchange.peers.values() if peer.sent.floors_version < version and _may_have_values(peer)]
             if (not listing_error and all(peer.is_released for peer in left)) or loop.time() > deadline:
@@ -253,12 +252,11 @@ async def _list_values(state: PoolState, disk: GatedDisk | None, marker: bytes) 
     keys contains.
     """
     if disk is not None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_OPEN_SECONDS):
-                await disk.find_format_dirs()
+        async with move_on_after(_OPEN_SECONDS):
+            await disk.find_format_dirs()
     heads = bytearray()
     if (store := state.store_or_none) is not None:
-        catalog = Catalog(store.ask(lambda pool, _: pool), disk.index() if disk else None)
+        catalog = Catalog(store.allocator, disk.index() if disk else None)
         async for batch in catalog.scan_heads(marker):
             heads += b"".join(batch)
     return heads
@@ -268,11 +266,11 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
-    the removal from disk failed. Without a disk, the last _SLICE entries are left to the caller.
+    the removal from disk failed. Without a disk, the last _SLICE_BYTES are left to the caller.
     """
     disk = gate.disk
-    async for keys in _split(heads if disk else heads[: -_SLICE * KEY_BYTES]):
-        _discard_removed(gate, keys, scope)
+    async for keys in pace_slices(heads if disk else heads[:-_SLICE_BYTES], _SLICE_BYTES):
+        _discard_removed(gate, split_keys(keys), scope)
     store = state.store_or_none
     if disk is None or store is None:
         return ""
@@ -284,12 +282,11 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
     # Call the disk tier at least once, even with no keys to delete, because that call is what reveals a failed drive.
     for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):
         dead: list[BlockKey] = []
-        async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
-            dead += filter(is_dead_on_disk, keys)
+        async for keys in pace_slices(heads[start : start + _DISK_BATCH_BYTES], _SLICE_BYTES):
+            dead += filter(is_dead_on_disk, split_keys(keys))
         num_removed = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_DISK_SECONDS):
-                num_removed = await disk.delete(dead)
+        async with move_on_after(_DISK_SECONDS):
+            num_removed = await disk.delete(dead)
         if num_removed is None:
             return disk.describe_failure() or "it is opening or slow"
     return ""
@@ -303,10 +300,3 @@ def _discard_removed(gate: Gate, heads: list[BlockKey], scope: Scope) -> None:
 async def _gather(work: list[Coroutine[None, None, T]]) -> list[T]:
     """Do ``asyncio.gather``, without the cost of a task if there is only one."""
     return [await work[0]] if len(work) == 1 else await asyncio.gather(*work)
-
-
-async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
-    """Yield concatenated keys in short batches, and let the event loop run in between."""
-    for start in range(0, len(keys), _SLICE * KEY_BYTES):
-        yield split_keys(keys[start : start + _SLICE * KEY_BYTES])
-        await asyncio.sleep(0)

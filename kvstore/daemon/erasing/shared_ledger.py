@@ -8,6 +8,7 @@ at once.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import math
 from collections.abc import Callable, Mapping
@@ -61,6 +62,7 @@ class SharedLedger:
 
     @property
     def is_current(self) -> bool:
+        """Whether the ledger was read so recently that uploads and downloads cannot be of data that has been erased."""
         return self._now() - self._read_at < CURRENT_SECONDS
 
     @property
@@ -83,11 +85,14 @@ class SharedLedger:
         scan.stamp = max(self._order.clock.stamp(), self.scan.stamp + 1 if self.scan else 0)
         self._adopt(copy.deepcopy(scan))
 
-    async def catch_up(self) -> None:
-        """Read the ledger unless that was done recently. Raises KvferryError."""
-        async with self._lock:
-            if not self.is_current:
-                await self._read()
+    async def catch_up(self, seconds: float) -> bool:
+        """Read the ledger within ``seconds`` unless that was done recently, and return whether this copy is now current."""
+        if not self.is_current:
+            with contextlib.suppress(KvferryError, TimeoutError):
+                async with asyncio.timeout(seconds), self._lock:
+                    if not self.is_current:
+                        await self._read()
+        return self.is_current
 
     async def sync(self) -> bool:
         """Read the ledger, add what it lacks, and return whether this sidecar has the claim. Raises KvferryError."""

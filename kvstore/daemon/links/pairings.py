@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_high
 
+from kvferry.common.bounded import BoundedDict
 from kvferry.common.protocol.links import Probe
 
 _MAX_PEERS = 4096
@@ -43,14 +44,14 @@ class Pairings:
     """Learns from probes and transfers which of a peer's RDMA ports each local port reaches. Ports are given by name."""
 
     def __init__(self) -> None:
-        self._peers: dict[str, _Peer] = {}  # Peers are ordered from least to most recently used.
+        self._peers = BoundedDict[str, _Peer](_MAX_PEERS)
 
     def record(self, peer: str, port: str, peer_port: str, now: float, rate: float = 0.0) -> None:
         """Record that the local NIC ``port`` has exchanged data with the peer's ``peer_port``.
 
         ``rate`` is the bytes per second that a bandwidth probe measured, or 0 for other traffic.
         """
-        known = self._get(peer)
+        known = self._peers.touch(peer, _Peer)
         pairing = known.pairings.get(port)
         if pairing is None or pairing.peer_port != peer_port:
             pairing = known.pairings[port] = _Pairing(peer_port, now)
@@ -64,7 +65,7 @@ class Pairings:
 
         A new ID means that the peer has restarted, possibly with other settings or on another host.
         """
-        known = self._get(peer)
+        known = self._peers.touch(peer, _Peer)
         if known.incarnation not in ("", incarnation):
             known = self._peers[peer] = _Peer()
         known.incarnation = incarnation
@@ -74,12 +75,12 @@ class Pairings:
 
         The result is "" if the peer did not report that port's name, and None if ``port`` has never reached the peer.
         """
-        pairing = self._get(peer).pairings.get(port)
+        pairing = self._peers.touch(peer, _Peer).pairings.get(port)
         return pairing.peer_port if pairing else None
 
     def get_usual_rate(self, peer: str, port: str) -> float:
         """Return the median bytes per second of the latest probes from ``port`` to ``peer``, or infinity if there are too few."""
-        pairing = self._get(peer).pairings.get(port)
+        pairing = self._peers.touch(peer, _Peer).pairings.get(port)
         return median_high(pairing.rates) if pairing and len(pairing.rates) >= _MIN_RATES else math.inf
 
     def list_rails(self, peer: str, ports: Sequence[str], peer_ports: Collection[str] | None, now: float) -> list[str]:
@@ -90,7 +91,7 @@ class Pairings:
 
         ``peer_ports`` has the peer's RDMA ports, or is None if its release is too old to list them.
         """
-        known = self._get(peer)
+        known = self._peers.touch(peer, _Peer)
         if set(peer_ports or ()) != set(known.ports):
             known.ports = peer_ports or ()
             known.unwired_until.clear()
@@ -110,7 +111,7 @@ class Pairings:
         it either. A failure is also a fault if the peer has a port with the local port's name, and no local port reaches that
         one. The remaining ports are probably not wired to the peer, and are not probed for a while.
         """
-        known = self._get(peer)
+        known = self._peers.touch(peer, _Peer)
         reached = {each.peer_port for each in known.pairings.values()}
         faults = []
         for probe in failures:
@@ -123,10 +124,3 @@ class Pairings:
             else:
                 faults.append(probe)
         return faults
-
-    def _get(self, peer: str) -> _Peer:
-        known = self._peers.pop(peer, None) or _Peer()
-        self._peers[peer] = known
-        if len(self._peers) > _MAX_PEERS:
-            del self._peers[next(iter(self._peers))]
-        return known

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from zlib import crc32
 
+from kvferry.common.bounded import BoundedDict
 from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 
 __all__ = ["ProbeSchedule"]
@@ -35,7 +36,7 @@ class ProbeSchedule:
         self._name = name
         # A router must keep renewing its request to have links probed. This maps each such request to its expiry time.
         self._orders: dict[ProbeOrder, float] = {}
-        self._probed_at: dict[tuple[str, str], float] = {}
+        self._probed_at = BoundedDict[tuple[str, str], float](_MAX_HISTORY)
         # The probes that slow transfers have triggered. Each maps to the port's observed rate divided by its usual rate, so that
         # the slowest port is probed first.
         self._triggers: dict[ProbeOrder, float] = {}
@@ -98,10 +99,7 @@ class ProbeSchedule:
         for trigger in list(self._triggers):
             if trigger.peer == order.peer and order.rail in ("", trigger.rail):
                 del self._triggers[trigger]
-        self._probed_at.pop((order.peer, order.rail), None)
         self._probed_at[order.peer, order.rail] = now
-        if len(self._probed_at) > _MAX_HISTORY:
-            del self._probed_at[next(iter(self._probed_at))]
 
     def _get_probed_at(self, order: ProbeOrder) -> float:
         return max(self._probed_at.get((order.peer, rail), -math.inf) for rail in ("", order.rail))

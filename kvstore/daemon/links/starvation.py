@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvferry.common.supervisor import restarting
+from kvferry.kvstore.machine_memory import list_cgroups
 
 _TICK_SECONDS = 0.02
 _TIMER_SLACK_SECONDS = 0.001
@@ -121,17 +122,9 @@ class _Ticker:
 
 def _find_cgroup_files(root: Path) -> list[Path]:
     """Return the cpu.stat of each enclosing cgroup. The limit may be that of the container or of its pod."""
-    files = []
     with contextlib.suppress(OSError, ValueError):
-        for line in (root / "proc/self/cgroup").read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers and "cpu" not in controllers.split(","):
-                continue
-            mount = root / "sys/fs/cgroup" / ("cpu" if controllers else "")
-            inner = Path(path.lstrip("/"))
-            candidates = (mount / folder / "cpu.stat" for folder in (inner, *inner.parents))
-            files += [file for file in candidates if file.exists()]
-    return files
+        return [file for directory, _ in list_cgroups(root, "cpu") if (file := directory / "cpu.stat").exists()]
+    return []
 
 
 def _read_throttled_seconds(file: Path) -> float:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvferry.common.bounded import BoundedDict
 from kvferry.common.protocol.links import RailTraffic
 from kvferry.kvstore.daemon.identity import find_sidecar
 from kvferry.transfer.verbs.port_uses import Route
@@ -55,7 +56,7 @@ class TrafficWatch:
         self._sampled_at: float | None = None
         self._samples: deque[tuple[float, dict[Route, _Moved]]] = deque(maxlen=_NUM_REPORTED_SAMPLES)
         # The recent bytes per second for each (peer, local port, peer's port), least recently used first.
-        self._rates: dict[Route, deque[float]] = {}
+        self._rates = BoundedDict[Route, deque[float]](_MAX_ROUTES)
 
     def sample(self, totals: Sequence[Totals], now: float) -> dict[Route, float]:
         """Return each (peer, local port, peer's port) that was slow or has failed since the last call.
@@ -88,10 +89,7 @@ class TrafficWatch:
         return tuple(RailTraffic(*route, each.nbytes / elapsed, each.nbytes / each.seconds) for route, each in busiest)
 
     def _compare(self, route: Route, moved: _Moved) -> float:
-        history = self._rates.pop(route, None) or deque(maxlen=_MAX_HISTORY)
-        self._rates[route] = history
-        if len(self._rates) > _MAX_ROUTES:
-            del self._rates[next(iter(self._rates))]
+        history = self._rates.touch(route, lambda: deque(maxlen=_MAX_HISTORY))
         # If fewer than _MIN_BYTES were sent, compute the rate as if that many had been. Latency dominates the time of small
         # transfers, so their true rate would make a healthy link look slow.
         rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds

@@ -227,7 +227,7 @@ class Reporter:
         if (content := self._content()) is None:
             return None
         pool = cast("Store", content.pool) if isinstance(content, Tiers) else content
-        blocks = pool.ask(lambda blocks, _: blocks) if isinstance(pool, Store) else pool
+        blocks = pool.allocator if isinstance(pool, Store) else pool
         if isinstance(self._directory, EmbeddedDirectory):
             if isinstance(content, Tiers) and len(content.disk.slots) > _MAX_SLOTS_IN_OWN_DIRECTORY:
                 content = pool

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 
 from kvferry.clock import Clock
+from kvferry.common.bounded import BoundedDict
 from kvferry.config import PathPolicy
 from kvferry.handoff import HandoffReport
 from kvferry.node import RDMA_REQUIRED
@@ -36,7 +37,7 @@ class RdmaFallbacks:
         self._is_expected = bool(expected) or policy.paths[0] is Path.RDMA
         self._clock = clock
         # The peers' pools to which the latest transfer fell back to TCP, each with the time and the cause, oldest first.
-        self._peers: dict[str, tuple[float, str]] = {}
+        self._peers = BoundedDict[str, tuple[float, str]](_MAX_PEERS)
         self._tcp_handoff_at = -math.inf
 
     def observe(self, report: HandoffReport, *, is_handoff: bool = True) -> None:
@@ -48,8 +49,6 @@ class RdmaFallbacks:
         self._peers.pop(report.target.node, None)
         if self._is_enabled and report.path is Path.TCP:
             self._peers[report.target.node] = self._clock.now(), report.detail
-            if len(self._peers) > _MAX_PEERS:
-                del self._peers[next(iter(self._peers))]
 
     def is_waiting(self, *, has_ports: bool) -> bool:
         """Return whether --path allows only RDMA and no RDMA port has come up yet, in which case the sidecar is not ready."""

@@ -10,13 +10,13 @@ fleet. Sidecars of 0.5 to 0.7 also get each change directly from its author. The
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
+from kvferry.common.pacing import pace
 from kvferry.common.supervisor import essential, restarting
-from kvferry.common.waiting import wait_for_event
+from kvferry.common.waiting import await_within, move_on_after, wait_for_event
 from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.announcer import ANNOUNCE_SECONDS, TTL_SECONDS
 from kvferry.kvstore.daemon.order.peers import HEARTBEAT_SECONDS, Peer, Peers
@@ -121,7 +121,7 @@ class Exchange:
                 self._changed.clear()
                 next_round_at = self._now() + _BATCH_SECONDS
                 for index, peer in enumerate(self._list_due()):
-                    await _pace(index)
+                    await _wait_for_turn(index)
                     peer.num_senders += 1
                     group.create_task(self._send_in_background(peer))
                 await self._disconnect_unused()
@@ -148,11 +148,9 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         pools: dict[Peer, list[NodeInfo]] = {}
-        for index, info in enumerate(nodes, 1):
+        async for info in pace(nodes, _SLICE_NODES):
             if (listed := self._find_peer(info)) is not None:
                 pools.setdefault(listed, []).append(info)
-            if not index % _SLICE_NODES:
-                await asyncio.sleep(0)
         now = self._now()
         for peer in list(self.peers.values()):
             # A peer is forgotten once it has been absent from the directory for _FORGET_SECONDS. If the previous poll listed it,
@@ -173,12 +171,12 @@ class Exchange:
         """
         async with asyncio.TaskGroup() as group:
             for index, peer in enumerate([peer for peer in peers if not peer.is_released]):
-                await _pace(index)
+                await _wait_for_turn(index)
                 group.create_task(self._send(peer, share, wants_news))
 
     async def flush(self) -> None:
         """Send the reachable peers the puts, deletes and erases that they still lack, before this sidecar stops."""
-        self._choose_neighbors()
+        self.peers.choose_neighbors(self.control, self._now())
         behind = [peer for peer in self.peers.values() if self._has_news(peer) and not peer.error]
         # Its own changes go first, because time may run out, and no other sidecar has them.
         await self.send_to(behind, share=Share.OWN)
@@ -223,9 +221,8 @@ class Exchange:
         # The peer has forwarded requests to erase cached data. Save them to disk before responding: if this sidecar crashed and
         # lost them, the peer might no longer be running to send them again.
         if update.floors:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_CALL_SECONDS / 4):
-                    await self._storage.save()
+            async with move_on_after(_CALL_SECONDS / 4):
+                await self._storage.save()
         return OrderReceipt(
             self._address.incarnation,
             order.clock.stamp(),
@@ -331,21 +328,18 @@ class Exchange:
             peer.error = None
             self._order.notify()
 
-    def _choose_neighbors(self) -> None:
-        self.peers.choose_neighbors(self.control, self._now())
-
     def _choose_reply(self, peer: Peer, update: OrderUpdate) -> Share:
         """Return which records to send to a peer that has asked for news."""
         if update.wants_only_floors:
             return Share.FLOORS
-        self._choose_neighbors()
+        self.peers.choose_neighbors(self.control, self._now())
         return Share.ALL if update.wants_all or peer.share is Share.ALL else Share.OWN
 
     def _list_due(self) -> list[Peer]:
         """Return the peers to call in this round: the working neighbors, and then those that have waited longest."""
         if not self._is_active:
             return []
-        self._choose_neighbors()
+        self.peers.choose_neighbors(self.control, self._now())
         now = self._now()
         neighbors: list[Peer] = []
         others: list[Peer] = []
@@ -404,15 +398,14 @@ class Exchange:
         before = replace(peer.sent)
         peer.num_senders += 1
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_CALL_SECONDS * 0.7):
-                    await self._send(peer, share)
-                    return False
+            await await_within(self._send(peer, share), _CALL_SECONDS * 0.7)
+        except TimeoutError:
+            if peer.sent == before:
+                raise OverloadedError(f"{self._address.node} could not send its news in time", hint="Retry.") from None
+            return True
         finally:
             peer.num_senders -= 1
-        if peer.sent == before:
-            raise OverloadedError(f"{self._address.node} could not send its news in time", hint="Retry.")
-        return True
+        return False
 
     async def _send(self, peer: Peer, share: Share | None, wants_news: Share | None = None) -> None:
         """Send a peer the records of ``share``. None stands for those that it expects, which may change on the way."""
@@ -467,7 +460,7 @@ class Exchange:
             return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
 
 
-async def _pace(num_started: int) -> None:
+async def _wait_for_turn(num_started: int) -> None:
     """Wait until another one of many calls may start."""
     if num_started and not num_started % _CALLS_AT_ONCE:
         await asyncio.sleep(_CALLS_AT_ONCE / _CALLS_PER_SECOND)

@@ -31,7 +31,6 @@ from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import FoundValues, ValueQuery
 from kvferry.kvstore.value_heads import (
     Version,
-    is_head,
     read_header,
     read_version,
     read_versions,
@@ -381,18 +380,12 @@ class Gate:
             return keys
         return keys[:1]
 
-    def check_arrival(self, key: BlockKey, block: BlockId, *, is_source_current: bool) -> None:
-        """Evict a value just received from a peer, unless it is known to be the latest version.
-
-        A value is a byte string that a client has stored and may since have replaced or deleted. ``key`` and ``block`` identify
-        its first block.
-        """
-        generation = self._state.last_generation
-        if is_head(generation.arena, generation.store.layout, block) and generation.store.find((key,)) == (block,):
-            self.check_arrivals((key,), NO_NAMESPACE, is_source_current=is_source_current)
-
     def check_arrivals(self, heads: Sequence[BlockKey], namespace: Namespace, *, is_source_current: bool) -> None:
-        """Do :meth:`check_arrival` for several values that have just been cached."""
+        """Evict the values that were just received from a peer, unless each is known to be the latest version.
+
+        A value is a byte string that a client has stored and may since have replaced or deleted. ``heads`` are the keys of their
+        first blocks.
+        """
         store = self._state.last_generation.store
         for key, block, version, is_stale, changed_at in self._check_each(store, heads, namespace):
             if version is None:

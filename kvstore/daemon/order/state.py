@@ -17,6 +17,7 @@ from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows, find_latest
+from kvferry.kvstore.order.files import RecentChanges
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
@@ -35,6 +36,7 @@ class OrderStorage(Protocol):
     """The interface for saving the record of puts, deletes and erases across restarts. ``storage.Storage`` implements it."""
 
     started_at: float
+    recent: RecentChanges
 
     @property
     def is_complete(self) -> bool: ...
@@ -42,7 +44,6 @@ class OrderStorage(Protocol):
     def may_have_to_save(self) -> bool: ...
     async def wait_until_loaded(self) -> None: ...
     async def reopen(self, directories: Sequence[Path]) -> None: ...
-    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None: ...
     def hurry(self) -> None: ...
     async def save(self) -> str: ...
 
@@ -185,7 +186,7 @@ class Order:
             self.log_id = self.log_id or stamp
             self.last_recorded = stamp
         if self.storage is not None:
-            self.storage.write_recent(changes, is_delete=log is self.deletes)
+            self.storage.recent.add(changes, is_delete=log is self.deletes)
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:

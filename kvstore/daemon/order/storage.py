@@ -20,9 +20,9 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common import logs
+from kvferry.common.pacing import pace
 from kvferry.common.supervisor import essential
-from kvferry.common.waiting import wait_for_event
-from kvferry.keys import BlockKey
+from kvferry.common.waiting import move_on_after, wait_for_event
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.disk.closed_formats import redate_records
@@ -83,6 +83,7 @@ class Storage:
 
     Attributes:
         peers: The name of each known sidecar, by its RPC address.
+        recent: Logs a client's puts and deletes to a file at once, so that the old values stay invalid if the sidecar crashes.
         started_at: The monotonic time at which this sidecar started.
     """
 
@@ -161,13 +162,6 @@ class Storage:
             copy.urgent.set()
             copy.changed.set()
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
-
-    def write_recent(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
-        """Log a client's puts or deletes to a file at once, so that the old values stay invalid if the sidecar crashes.
-
-        Each change has the key of the value's first block, and the operation's timestamp.
-        """
-        self.recent.add(changes, is_delete=is_delete)
 
     def hurry(self) -> None:
         """Start writing the latest records of puts, deletes and erases to disk now, instead of waiting to batch them."""
@@ -253,11 +247,10 @@ class Storage:
         """Wait until ``condition`` holds, or until ``seconds`` pass in which the work on long files does not advance."""
         while not condition():
             num_pieces = self._num_pieces
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    while not condition():
-                        self._progress.clear()
-                        await self._progress.wait()
+            async with move_on_after(seconds):
+                while not condition():
+                    self._progress.clear()
+                    await self._progress.wait()
             if self._num_pieces == num_pieces and not self._merging.locked():
                 return
 
@@ -350,14 +343,10 @@ class Storage:
             changes.merge_marks(marks)
         for name, gaps in state.disk_gaps.items():
             order.disk_gaps.setdefault(name, gaps).merge(gaps)
-        for index, (log_id, stamps) in enumerate(state.followed.items(), 1):
+        async for log_id, stamps in pace(state.followed.items(), _MERGE_ENTRIES):
             order.followed.advance(log_id, stamps)
-            if not index % _MERGE_ENTRIES:
-                await asyncio.sleep(0)
-        for index, (floor, cutoff) in enumerate(state.floors, 1):
+        async for floor, cutoff in pace(state.floors, _MERGE_ENTRIES):
             order.add_floor(floor, cutoff)
-            if not index % _MERGE_ENTRIES:
-                await asyncio.sleep(0)
 
     def _merge_records(self, rows: Rows, flags: Rows) -> None:
         order = self._order

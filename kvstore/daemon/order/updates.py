@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import chain, repeat
-from typing import TypeVar
 
+from kvferry.common.pacing import pace, pace_slices
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.order.changes import FROM_PEER, ROW_BYTES, STAMP, ChangeLog, parse_rows
-from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.messages import OrderUpdate
 from kvferry.kvstore.order.watermarks import WATERMARK, parse_watermarks
-
-T = TypeVar("T", bytes, tuple[tuple[Floor, int], ...])
 
 _PAGE_ROWS = 8192
 _PAGE_FLOORS = 256
@@ -114,23 +110,22 @@ async def apply_update(order: Order, update: OrderUpdate, gaps: list[int], lead:
         lead: How far the local clock is ahead of the peer's, in nanoseconds.
         source: The peer, for the audit log.
     """
-    aged_floors = tuple(zip(update.floors, chain(update.floor_ages, repeat(0)), strict=False))
-    async for floors in _split(aged_floors, _SLICE_FLOORS):
-        for floor, age in floors:
-            order.learn(floor, lead, age, source=source)
+    aged_floors = zip(update.floors, chain(update.floor_ages, repeat(0)), strict=False)
+    async for floor, age in pace(aged_floors, _SLICE_FLOORS):
+        order.learn(floor, lead, age, source=source)
     order.note_horizons(update.log_id, update.horizons, update.own_horizons)
     # Before its upgrade, this sidecar got each change from its author, but no watermarks that would show an author to be idle.
     _widen(gaps, [gap if gap > order.upgraded_at else 0 for gap in update.gaps])
     relayed_gaps = list(gaps)  # Another message of the peer may be applied meanwhile, and reset them.
     for log, data in zip(order.logs, (update.puts, update.deletes), strict=True):
-        async for rows in _split(data, _SLICE_ROWS * ROW_BYTES):
+        async for rows in pace_slices(data, _SLICE_ROWS * ROW_BYTES):
             order.receive(update.log_id, log, parse_rows(rows))
-    async for rows in _split(update.late, _SLICE_ROWS * ROW_BYTES):
+    async for rows in pace_slices(update.late, _SLICE_ROWS * ROW_BYTES):
         refused = order.receive_late(parse_rows(rows))
         _widen(relayed_gaps, (refused, refused))
     own_gaps = [0, 0]  # The sender knows exactly which of its own changes it has forgotten.
     _widen(own_gaps, update.own_horizons)
-    async for marks in _split(update.watermarks, _SLICE_WATERMARKS * WATERMARK.size):
+    async for marks in pace_slices(update.watermarks, _SLICE_WATERMARKS * WATERMARK.size):
         for log_id, mark in parse_watermarks(marks):
             order.note_watermark(log_id, mark.widen(own_gaps if log_id == update.log_id else relayed_gaps))
     if update.is_complete:
@@ -176,11 +171,3 @@ def _read_all(order: Order, positions: Sequence[int], update: OrderUpdate) -> tu
 def _widen(gaps: list[int], stamps: Sequence[int]) -> None:
     for index, stamp in enumerate(stamps[: len(gaps)]):
         gaps[index] = max(gaps[index], stamp)
-
-
-async def _split(records: T, size: int) -> AsyncIterator[T]:
-    """Yield slices of ``records``, and let the event loop run after each full one."""
-    for start in range(0, len(records), size):
-        yield records[start : start + size]
-        if start + size <= len(records):
-            await asyncio.sleep(0)

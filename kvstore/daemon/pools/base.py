@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -11,6 +10,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.refusals import Refusals
+from kvferry.common.waiting import move_on_after
 from kvferry.control import Attached
 from kvferry.errors import (
     ConfigError,
@@ -301,9 +301,8 @@ class BasePool:
             await asyncio.to_thread(self.state.generation_or_none.close)
         # Wait for aborted outgoing transfers to stop reading the pool's memory. The wait may time out on a transfer that is still
         # connecting to its peer. That is safe, because such a transfer will never start to read.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_JOIN_SECONDS):
-                await self.pushes.quiet()
+        async with move_on_after(_JOIN_SECONDS):
+            await self.pushes.quiet()
         self.pushes.close()
         if self.state.session_or_none is not None:
             self._close_reader(self.state.session_or_none)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from contextlib import suppress
 
+from kvferry.common.waiting import move_on_after
 from kvferry.control import OpenRank
 from kvferry.kvstore.daemon.pools.memory import find_nodes
 from kvferry.kvstore.numa import NumaNode, assign_parts
@@ -38,8 +38,7 @@ class StorePlacement:
         if not own or has_several_engines or request.is_store_block_major:
             return nodes
         ranks = range(request.store_rank, request.store_rank + request.num_store_ranks)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MAX_WAIT_SECONDS):
-                for rank in ranks:
-                    await self._arrivals[rank].wait()
+        async with move_on_after(_MAX_WAIT_SECONDS):
+            for rank in ranks:
+                await self._arrivals[rank].wait()
         return assign_parts(nodes, [self._gpu_nodes.get(rank) for rank in ranks])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from random import Random
 
 from kvferry.control import Empty, FindBlocks
 from kvferry.errors import KvferryError
@@ -16,6 +17,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.types import NodeId, PoolCounts
 
 _COUNT_SECONDS = 5.0
+_MAX_ASKED = 8
 
 
 async def locate_more(directory: Directory, keys: Sequence[BlockKey], num_stored: int, max_guesses: int) -> list[Replica]:
@@ -50,10 +52,14 @@ async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
     return PoolCounts(0, 0, 0, 0)
 
 
-async def find_whole_holders(
-    directory: Directory, keys: Sequence[BlockKey], listing: Sequence[NodeInfo], max_asked: int
-) -> set[NodeId]:
-    """Return the nodes that have all of a prefix. Of those that might, ``max_asked`` are asked, and the rest are included."""
+async def sample_pools(nodes: Sequence[NodeInfo], random: Random) -> list[tuple[NodeInfo, PoolCounts]]:
+    """Return a few of the ``nodes`` that could take a copy, each with the counts of its blocks."""
+    sample = random.sample(nodes, min(len(nodes), _MAX_ASKED))
+    return list(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True))
+
+
+async def find_whole_holders(directory: Directory, keys: Sequence[BlockKey], listing: Sequence[NodeInfo]) -> set[NodeId]:
+    """Return the nodes that have all of a prefix. Of those that might, a few are asked, and the rest are included."""
     replicas = await locate_more(directory, keys, 0, 0)
     min_length = (find_last_anchor(keys, len(keys)) or 0) + 1
     holders = {each.address.node for each in replicas if each.blocks >= (min_length if each.is_sparse else len(keys))}
@@ -68,5 +74,5 @@ async def find_whole_holders(
             except KvferryError:
                 return  # It could not take a copy either.
 
-    await asyncio.gather(*map(check, [peer for peer in listing if peer.address in unsure][:max_asked]))
+    await asyncio.gather(*map(check, [peer for peer in listing if peer.address in unsure][:_MAX_ASKED]))
     return holders

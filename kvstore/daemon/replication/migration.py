@@ -22,7 +22,7 @@ from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.drain_order import rank_ends
-from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts
+from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts, sample_pools
 from kvferry.kvstore.daemon.replication.peers import successors
 from kvferry.kvstore.daemon.replication.replicator import FETCH
 from kvferry.kvstore.directory import Directory
@@ -43,7 +43,6 @@ _POLL_SECONDS = 1.0
 _BUSY_SECONDS = 0.1
 _TRIES = 3
 _MAX_REFUSED = 8  # After the node that takes over the cache has rejected this many prefixes, the migration tries another node.
-_MAX_CANDIDATES = 8
 
 
 class Migration:
@@ -135,9 +134,7 @@ class Migration:
         # Announce this node first, because a successor pulls only from a node that the directory lists.
         await self._directory.announce(ours, TTL_SECONDS)
         found = successors(ours, await self._directory.nodes())
-        sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
-        pools = await asyncio.gather(*map(fetch_pool_counts, sample))
-        return sorted(zip(sample, pools, strict=True), key=lambda pair: pair[1].free, reverse=True)
+        return sorted(await sample_pools(found, self._random), key=lambda pair: pair[1].free, reverse=True)
 
     async def _move_to(self, info: NodeInfo, pool: PoolCounts) -> bool:
         """Copy this draining node's cached prefixes to the node ``info``, whose blocks are counted in ``pool``.
@@ -162,7 +159,7 @@ class Migration:
                     size += num_gained
                     max_blocks += num_gained // 2
                     continue
-                ends = await rank_ends(self._state.last_generation.store.ask(lambda pool, _: pool), is_done)
+                ends = await rank_ends(self._state.last_generation.store.allocator, is_done)
                 self.moving = bool(ends or refused)
                 for end in ends:
                     if self.blocks >= max_blocks:

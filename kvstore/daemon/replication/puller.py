@@ -76,6 +76,8 @@ class Reservation:
             return False
         first = len(blocks) - self.num_missing
         self.store.seal_copies(self._owner, blocks[first:], self.keys[first:], after)
+        if not first and self.store.find(self.keys[:1]) == blocks[:1] and self.gate.read_version(self.keys[0]) is not None:
+            self._heads = self.keys[:1]
         return True
 
     def seal_values(self, keys: Sequence[BlockKey], heads: Container[BlockKey], now: float) -> None:
@@ -95,13 +97,8 @@ class Reservation:
     def close(self) -> None:
         """Release the blocks, or revoke the ticket if they have not arrived. Evict the received values that may be stale."""
         self.store.release(self._owner, wanted=True)
-        grant = self.ticket.grant
-        if self.store is not self.state.store_or_none:
-            return
-        if self._heads:
+        if self._heads and self.store is self.state.store_or_none:
             self.gate.check_arrivals(self._heads, self.namespace, is_source_current=self.is_source_current)
-        elif self.keys and not grant.cached_tokens:
-            self.gate.check_arrival(self.keys[0], grant.blocks[0], is_source_current=self.is_source_current)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -183,10 +180,10 @@ class Puller:
         await self.incoming.await_grant(grant.grant, grant.epoch)
 
     async def copy(
-        self, kind: str, target: str, keys: Sequence[BlockKey], seconds: float, namespace: Namespace, *, is_source_current: bool
+        self, kind: str, target: str, keys: Sequence[BlockKey], seconds: float, namespace: Namespace, *, is_current: bool = False
     ) -> int | None:
         """Cache a whole prefix at background priority. Return how many blocks were missing, or None if the source lacks any."""
-        with closing(self.reserve(self.name(kind), keys, seconds, namespace, is_source_current=is_source_current)) as reservation:
+        with closing(self.reserve(self.name(kind), keys, seconds, namespace, is_source_current=is_current)) as reservation:
             if not reservation.num_missing:
                 return 0
             patience = Patience.BACKGROUND

@@ -29,10 +29,11 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
-from kvferry.kvstore.daemon.replication.holders import fetch_pool_counts, find_whole_holders
+from kvferry.kvstore.daemon.replication.holders import find_whole_holders, sample_pools
 from kvferry.kvstore.daemon.replication.peers import (
     HotPrefix,
     HotPrefixTracker,
@@ -41,7 +42,7 @@ from kvferry.kvstore.daemon.replication.peers import (
     same_blocks,
 )
 from kvferry.kvstore.daemon.replication.puller import Puller
-from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
+from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS, ReadCounters
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.pool import idle, prompts
 from kvferry.kvstore.pool.key_links import KeyLinks
@@ -59,27 +60,18 @@ audit = logging.getLogger("kvferry.audit")
 # Prefixes are replicated in steps of this size. One step takes about 0.6 s over loopback TCP while hand-offs limit background
 # traffic to 1/16 of the link.
 _STEP_BYTES = 64 << 20
-_MAX_CANDIDATES = 8
 _MAX_AT_ONCE = 4
 FETCH = "fetch"
 """In all releases, the request ID of a pull that FetchBlocks starts begins with this and the reader's incarnation."""
 
 
 class Replicator:
-    """The sending side of replication. ``on_replica`` is called for each hot prefix that it has copied. Event loop only."""
+    """The sending side of replication. It counts the hot prefixes that it has copied in ``reads``. Event loop only."""
 
-    def __init__(
-        self,
-        directory: Directory,
-        random: Random,
-        *,
-        state: PoolState,
-        gate: Gate,
-        on_replica: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, directory: Directory, random: Random, *, state: PoolState, gate: Gate, reads: ReadCounters) -> None:
         self._state = state
         self._gate = gate
-        self._on_replica = on_replica
+        self._reads = reads
         self._directory = directory
         self._random = random
         self._demand = HotPrefixTracker()
@@ -114,7 +106,7 @@ class Replicator:
         """
         store = self._state.last_generation.store
         here = self._state.address.node
-        keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
+        keys = await Catalog(store.allocator, None).find_chain(wanted.key)
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
         namespace, stamp = self._gate.describe_chain(keys[0])
@@ -127,7 +119,7 @@ class Replicator:
         # attached there. Without a worker, the target itself rejects the copy.
         if info.worker is not None:
             _require_usable(store, info.worker, info.address)
-        audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
+        audit.info("%s", logs.shown(did="copy", key=keys[-1].hex(), blocks=len(keys), to=info.address, by=by))
         whole = FetchBlocks(self._state.address, keys, False, namespace, wanted.copy_id, stamp)
         async with contextlib.aclosing(self._copy(info, whole)) as steps:
             async for progress in steps:
@@ -140,19 +132,17 @@ class Replicator:
         if not keys:
             return
         listing = [info for info in await self._directory.nodes() if info.address != self._state.address]
-        have = await find_whole_holders(self._directory, keys, listing, _MAX_CANDIDATES)
+        have = await find_whole_holders(self._directory, keys, listing)
         have |= {self._state.address.node, *hot.readers}
         found = find_replica_targets(store.layout, store.fingerprint, listing, have)
-        sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
-        info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
+        info = choose_replica_target(await sample_pools(found, self._random), len(keys))
         if info is None:
             return
         namespace, stamp = self._gate.describe_chain(keys[0])
-        async for _ in self._copy(
-            info, FetchBlocks(self._state.address, keys, spare_only=True, namespace=namespace, stamp=stamp)
-        ):
+        whole = FetchBlocks(self._state.address, keys, spare_only=True, namespace=namespace, stamp=stamp)
+        async for _ in self._copy(info, whole):
             pass
-        self._on_replica()
+        self._reads.num_replicas += 1
         shown = logs.shown(prefix=keys[-1].hex()[:12], blocks=len(keys), to=info.address, readers=len(hot.readers))
         log.info("replicated a hot prefix: %s", shown)
 
@@ -227,7 +217,7 @@ class Fetcher:
             self._make_room(request)
         if request.copy_id:
             self.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
-        num_copied = await self.puller.copy(FETCH, source.control, keys, seconds, request.namespace, is_source_current=is_current)
+        num_copied = await self.puller.copy(FETCH, source.control, keys, seconds, request.namespace, is_current=is_current)
         if num_copied is None:
             raise PeerUnavailableError(f"{source.address} has evicted the blocks", why=f"not all {len(keys)} are still cached")
         return num_copied
@@ -238,8 +228,7 @@ class Fetcher:
         The caller must allocate the blocks without awaiting first, or another task could take the room.
         """
         store = self.state.generation.store
-        found = store.find(request.keys)
-        num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
+        num_missing = len(request.keys) - store.count_prefix(request.keys)
         counts = store.counts()
         more = num_missing - (counts.free - counts.cached)
         if more > 0 and not store.ask(lambda pool, now: idle.evict_idle(pool, more, request.keys, now)):

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine
-from contextlib import aclosing
-from dataclasses import replace
+from collections.abc import Awaitable, Coroutine
 from functools import partial
 from random import Random
-from typing import cast
 
 from kvferry._released.pull_handlers import ReleasedPulls
 from kvferry._released.value_listing import list_values
-from kvferry.control import CopyProgress, CopyPrompt, Empty, Lease, OpenGrant, Prefetch
-from kvferry.errors import InvalidRequestError
+from kvferry.control import Empty, OpenGrant, Prefetch
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.cache.evictions import EvictionFeed
 from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
 from kvferry.kvstore.daemon.cache.leases import Leases
@@ -23,9 +18,7 @@ from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.cache.sweeper import Sweeper
-from kvferry.kvstore.daemon.cache.value_pool import ValuePool
 from kvferry.kvstore.daemon.cache.value_reads import ValueReads
-from kvferry.kvstore.daemon.cache.value_writes import ValueWrites
 from kvferry.kvstore.daemon.cache.writes import Writes
 from kvferry.kvstore.daemon.membership.announcer import Reporter
 from kvferry.kvstore.daemon.replication.migration import Migration
@@ -34,7 +27,6 @@ from kvferry.kvstore.daemon.replication.puller import Puller, SendPull
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
 from kvferry.kvstore.daemon.replication.value_reader import ValueReader
-from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
@@ -57,14 +49,8 @@ class CacheServices:
         self.members = Members(node, self._release)
         self._joint_writes = JointWrites(self._release, state=node.state, pending_writes=node.pending_writes)
         self.migration = Migration(directory, random, state=node.state, gate=node.gate, describe=node.describe)
-        self._replicator = Replicator(
-            directory,
-            random,
-            state=node.state,
-            gate=node.gate,
-            on_replica=self._count_replica,
-        )
-        self._puller = puller = Puller(
+        self._replicator = Replicator(directory, random, state=node.state, gate=node.gate, reads=node.reads)
+        puller = Puller(
             send_pull=send_pull,
             channels=channels,
             describe=node.describe,
@@ -115,13 +101,12 @@ class CacheServices:
             lookups=node.lookups,
             links=node.links,
             costs=node.costs,
-            pull=self._pull,
-            release=self._release,
+            puller=puller,
         )
-        value_pool = ValuePool(node.state, self.members, self._release)
         value_reader = ValueReader(peers=peers, puller=puller, state=node.state, gate=node.gate, reads=node.reads)
         value_reads = ValueReads(
-            pool=value_pool,
+            state=node.state,
+            members=self.members,
             holds=node.holds,
             gate=node.gate,
             deleter=node.deleter,
@@ -132,25 +117,13 @@ class CacheServices:
             bring=value_reader.bring,
             own_directory=directory if isinstance(directory, EmbeddedDirectory) and node.objects is None else None,
         )
-        self._value_writes = value_writes = ValueWrites(
-            pool=value_pool,
-            holds=node.holds,
-            gate=node.gate,
-            deleter=node.deleter,
-            prefetcher=self._prefetcher,
-            disk=node.disk,
-            lookups=node.lookups,
-            links=node.links,
-            pending_writes=node.pending_writes,
-        )
         self._sweeper = Sweeper(node.state, node.gate, node.disk)
         self.keeper = Keeper(node.disk, state=node.state) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.state.store_or_none
         self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
-        writes = Writes(
+        self._writes = writes = Writes(
             state=node.state,
             holds=node.holds,
-            pushes=node.pushes,
             members=self.members,
             gate=node.gate,
             deleter=node.deleter,
@@ -163,7 +136,6 @@ class CacheServices:
             lookups=node.lookups,
             links=node.links,
             costs=node.costs,
-            forget=self.forget,
         )
         evictions = EvictionFeed(get_contents)
         self.read_server = ReadServer(
@@ -180,7 +152,7 @@ class CacheServices:
             (api.OPEN_GRANT, self._open_grant),
             *ReleasedPulls(node.state, self.read_server, fetcher, puller).list_handlers(),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
-            (api.COPY_PROMPT, self._copy_prompt),
+            (api.COPY_PROMPT, lambda request, call: self._replicator.copy_prompt(request, call.peer)),
             (api.PREFETCH, self._prefetch),
         ]
         answer_put = partial(value_reads.answer_lookup, is_put=True)
@@ -198,8 +170,8 @@ class CacheServices:
             (api.DELETE_VALUES, Shortcut(node.deleter.delete_values, answer=node.deleter.answer_delete)),
             (api.LIST_VALUES, lambda request, _: list_values(request, node.deleter, directory)),
             (api.LEASE_VALUES, Shortcut(value_reads.read, value_reads.try_read, value_reads.answer_lookup)),
-            (api.RESERVE_VALUES, Shortcut(value_writes.reserve, value_writes.try_reserve, answer_put)),
-            (api.COMMIT_VALUES, Shortcut(value_writes.commit, value_writes.try_commit)),
+            (api.RESERVE_VALUES, Shortcut(writes.reserve_values, writes.try_reserve_values, answer_put)),
+            (api.COMMIT_VALUES, Shortcut(writes.commit_values, writes.try_commit_values)),
         ]
 
     def create_work(self) -> list[Coroutine[None, None, None]]:
@@ -228,13 +200,10 @@ class CacheServices:
             self.keeper.retain(owner)
         self._long_reads.cancel(owner)
         self._restorer.cancel(owner)
-        self._value_writes.cancel(owner)
+        self._writes.cancel(owner)
         self._joint_writes.forget(owner)
         self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)
-
-    def _count_replica(self) -> None:
-        self._node.replicas += 1
 
     def _release(self, owner: OwnerId) -> None:
         self.forget(owner)
@@ -252,21 +221,6 @@ class CacheServices:
 
     async def _probe_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> bytes:
         return bytes(self._node.gate.probe(keys))
-
-    async def _copy_prompt(self, request: CopyPrompt, call: rpc.Call) -> AsyncIterator[CopyProgress]:
-        key = await Catalog(self._node.state.last_generation.store.ask(lambda pool, _: pool), None).resolve(request.key)
-        if key is None:
-            raise InvalidRequestError(f"{self._node.address.node} has no cached prefix {request.key!r}", field="key")
-        steps = self._replicator.copy_prompt(replace(request, key=key.hex()), call.peer)
-        async with aclosing(cast("AsyncGenerator[CopyProgress]", steps)):
-            async for progress in steps:
-                yield progress
-
-    async def _pull(self, request: Lease) -> None:
-        """Read the request's missing blocks from the peer that it names, and cache them, if that peer has all of them."""
-        await self._puller.copy(
-            "pull", request.source, request.keys, MAX_READ_SECONDS, request.namespace, is_source_current=False
-        )
 
 
 async def _acknowledge(work: Awaitable[None]) -> Empty:

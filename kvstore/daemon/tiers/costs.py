@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict
+from collections import Counter
 from dataclasses import dataclass
 from enum import Enum
 
+from kvferry.common.bounded import BoundedDict
 from kvferry.errors import Reason
 from kvferry.node import ReadCount
 from kvferry.types import NodeAddress, OwnerId, Path
@@ -64,8 +65,8 @@ class CostModel:
     def __init__(self) -> None:
         self._computing: float | None = None
         # Each peer's read time per block, least recently read peer first.
-        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()
-        self._started: dict[OwnerId, float] = {}
+        self._reading = BoundedDict[NodeAddress, Cost](_MAX_PEERS)
+        self._started = BoundedDict[OwnerId, float](_MAX_TIMED)
         # The ID of the request that most recently finished computing KV blocks, and the time at which it did.
         self._filled: tuple[OwnerId | None, float] = None, -math.inf
         # The last time that any request except the one in ``_filled`` finished computing blocks. It is used to detect overlapping
@@ -75,8 +76,6 @@ class CostModel:
     def begin(self, owner: OwnerId, now: float) -> None:
         """Start timing the prefill of the request ``owner``, which has just acquired its KV blocks."""
         self._started[owner] = now
-        if len(self._started) > _MAX_TIMED:
-            del self._started[next(iter(self._started))]
 
     def computed(self, owner: OwnerId, blocks: int, now: float) -> None:
         """Update the estimated prefill time per block, now that the request ``owner`` has computed and cached ``blocks`` blocks.
@@ -103,11 +102,7 @@ class CostModel:
 
     def read(self, peer: NodeAddress, blocks: int, seconds: float) -> None:
         """Record a read from ``peer`` that completed or timed out after ``seconds``."""
-        cost = self._reading.setdefault(peer, Cost())
-        self._reading.move_to_end(peer)
-        cost.took(blocks, max(0.0, seconds - READ_OVERHEAD_SECONDS))
-        if len(self._reading) > _MAX_PEERS:
-            self._reading.popitem(last=False)
+        self._reading.touch(peer, Cost).took(blocks, max(0.0, seconds - READ_OVERHEAD_SECONDS))
 
     def passed_over(self, peer: NodeAddress) -> None:
         """Lower the estimated read time of a peer that was skipped as too slow, so that it is eventually tried again."""
@@ -143,6 +138,7 @@ class ReadCounters:
     """Counts reads from peers and their blocks, by outcome and transport. Both are enums, so the table is bounded."""
 
     def __init__(self) -> None:
+        self.num_replicas = 0  # The prefixes that were copied to a peer because they are read so often.
         self._reads: Counter[tuple[str, Path | None]] = Counter()
         self._blocks: Counter[tuple[str, Path | None]] = Counter()
 

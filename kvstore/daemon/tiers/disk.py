@@ -20,8 +20,9 @@ from typing import TypeVar
 
 from kvferry.common import logs
 from kvferry.common.backoff import double_delay
+from kvferry.common.pacing import pace
 from kvferry.common.supervisor import restarting
-from kvferry.common.waiting import wait_for_event
+from kvferry.common.waiting import ignore_outcome, wait_for_event
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.slots import ProgressCallback, ignore_progress
@@ -32,7 +33,7 @@ from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
 from kvferry.kvstore.daemon.tiers.disk_floors import DiskFloors
-from kvferry.kvstore.daemon.tiers.disk_queue import Operation, OperationQueue, RunningOperations, abandon, reap
+from kvferry.kvstore.daemon.tiers.disk_queue import OperationQueue
 from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
 from kvferry.kvstore.daemon.tiers.disk_setup import create_index, open_files
 from kvferry.kvstore.daemon.tiers.disk_sweep import OpenSweep
@@ -245,7 +246,7 @@ class DiskTier:
             await self._queue.submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
         await self._opening.acquire()
         roots = self._get_roots()
-        is_open = self.index() is not None and self._files is not None
+        is_open = self.index() is not None
         in_service = self._files.directories if is_open and self._files is not None else ()
         if (directory := next((each for each in roots.find_directories(root) if each not in in_service), None)) is None:
             self._opening.release()
@@ -471,20 +472,22 @@ class DiskTier:
         """
         step = asyncio.get_running_loop().run_in_executor(self._threads, self._threads.run_untimed, work)
         step.add_done_callback(lambda _: self._wakeup.set())
-        step.add_done_callback(lambda _: step.cancelled() or step.exception())
-        running: RunningOperations = {}
+        step.add_done_callback(ignore_outcome)
         try:
-            while running or not step.done():
-                self._wakeup.clear()
-                reap(running)
-                self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
+            while self._queue.running or not step.done():
+                self._begin_round()
                 if not step.done() and self._state.store_or_none is blocks.store:
-                    self._queue.start_while_loading(blocks, running)
-                if running or not step.done():
+                    self._queue.start_while_loading(blocks)
+                if self._queue.running or not step.done():
                     await wait_for_event(self._wakeup, _POLL_SECONDS)
             step.result()
         finally:
-            abandon(blocks, running)
+            self._queue.abandon(blocks)
+
+    def _begin_round(self) -> None:
+        self._wakeup.clear()
+        self._queue.reap()
+        self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
 
     async def _serve(self, blocks: DiskBlocks) -> None:
         """Run the disk tier's reads, writes and evictions until its files have to be reopened.
@@ -492,35 +495,27 @@ class DiskTier:
         That happens when the pool's model or layout changes, or when a failed disk directory recovers. If an operation hits a
         disk error, the others are cancelled and the error is raised.
         """
-        running: RunningOperations = {}
-        background: RunningOperations = {}
-        writers: dict[asyncio.Task[None], Operation | None] = {}
         try:
             while (store := self._state.store_or_none) in (None, self._store):
-                self._wakeup.clear()
-                reap(running)
-                reap(background)
-                reap(writers)
-                self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
+                self._begin_round()
                 in_service = self._drives.usable if self._files is None else self._files.directories
                 self._drives.require_responsive(in_service)
-                must_reopen = in_service != self._drives.usable
-                if must_reopen and not running:
+                if in_service == self._drives.usable:
+                    self._queue.start_in_order(blocks)
+                elif not self._queue.running:
                     return
-                if not must_reopen:
-                    self._queue.start_in_order(blocks, running, background)
                 if self._is_flushing:
                     blocks.write_back_all()
                 num_writes = min(blocks.count_writes(), self._num_threads)
-                for _ in range(num_writes - len(writers)):
-                    writers[self._queue.start_task(self._keep_writing(blocks))] = None
-                if not writers and not running:
+                for _ in range(num_writes - self._queue.num_writers):
+                    self._queue.start(self._keep_writing(blocks))
+                if not self._queue.num_writers and not self._queue.running:
                     self._is_idle.set()
                     self._clear_failure()
                 is_busy = store is not None and store.counts().owned
                 await wait_for_event(self._wakeup, _BUSY_POLL_SECONDS if is_busy else _POLL_SECONDS)
         finally:
-            abandon(blocks, {**running, **background, **writers})
+            self._queue.abandon(blocks)
 
     async def _keep_writing(self, blocks: DiskBlocks) -> None:
         while blocks.count_writes():
@@ -563,11 +558,9 @@ class DiskTier:
                 self._get_roots().follow(files, blocks)
                 self._gate.order.clock.observe(blocks.index.last_turn)
                 self._eraser.repeat()
-                for count, key in enumerate(list(self._kept), 1):
+                async for key in pace(list(self._kept), _KEPT_PER_STEP):
                     if self._kept_in is store:
                         blocks.keep(key, self._kept.get(key, Keep.NORMAL))
-                    if count % _KEPT_PER_STEP == 0:
-                        await asyncio.sleep(0)
                 return blocks
 
     async def _load(self, files: StripedFiles, blocks: DiskBlocks) -> None:

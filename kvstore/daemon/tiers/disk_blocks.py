@@ -24,6 +24,7 @@ from functools import partial
 from itertools import takewhile
 
 from kvferry.common import logs
+from kvferry.common.pacing import pace
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
@@ -303,12 +304,8 @@ class DiskBlocks:
         """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
         await self.catch_up()
         self._apply_journal()
-        found = list[BlockKey]()
+        found = [key async for key in pace(self.index.walk(keys), _SLICE)]
         num_removed = 0
-        for key in self.index.walk(keys):
-            found.append(key)
-            if not len(found) % _SLICE:
-                await asyncio.sleep(0)
         # Remove descendants before their ancestors. If this call is cancelled, a retry can then still reach the remaining blocks
         # from ``keys``.
         while found:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import NamedTuple
 
+from kvferry.common.waiting import ignore_outcome
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks, IndexState
-
-T = TypeVar("T")
 
 
 class Operation(NamedTuple):
@@ -34,18 +33,25 @@ class Operation(NamedTuple):
     is_background: bool = False
 
 
-RunningOperations = dict[asyncio.Task[None], Operation]
-
-
 class OperationQueue:
-    """The disk operations that have not started yet. Use it only on the event loop.
+    """The disk operations that wait or run, and the tasks that write. Use it only on the event loop.
 
-    ``wakeup`` wakes the disk tier's main loop. It is set when an operation is queued or a task from :meth:`start_task` ends.
+    ``wakeup`` wakes the disk tier's main loop. It is set when an operation is queued or a task ends.
     """
 
     def __init__(self, wakeup: asyncio.Event) -> None:
         self._wakeup = wakeup
         self._queue: deque[Operation] = deque()
+        self._tasks: dict[asyncio.Task[None], Operation | None] = {}  # A writer has no operation.
+
+    @property
+    def running(self) -> list[Operation]:
+        """The operations that have started, except those in the background."""
+        return [operation for operation in self._tasks.values() if operation is not None and not operation.is_background]
+
+    @property
+    def num_writers(self) -> int:
+        return sum(operation is None for operation in self._tasks.values())
 
     async def submit(
         self,
@@ -67,59 +73,48 @@ class OperationQueue:
         while self._queue:
             _resolve(self._queue.popleft().done, None)
 
-    def start_while_loading(self, blocks: DiskBlocks, running: RunningOperations) -> None:
-        """Start the operations for which enough of the disk's index is loaded, and add them to ``running``."""
+    def start_while_loading(self, blocks: DiskBlocks) -> None:
+        """Start the operations for which enough of the disk's index is loaded."""
         queued = self._queue
         self._queue = deque()
         for operation in queued:
             if operation.needs <= blocks.state or operation.or_key in blocks.index:
-                self._start_operation(operation, blocks, running)
+                self.start(_run_operation(operation, blocks), operation)
             elif not operation.done.done():
                 self._queue.append(operation)
 
-    def start_in_order(self, blocks: DiskBlocks, running: RunningOperations, background: RunningOperations) -> None:
-        """Start queued disk operations in order, and add their tasks to ``running``, or to ``background`` if they block nothing.
-
-        An exclusive operation, such as an eviction, must be alone in ``running``. Stop at the first operation that would violate
-        that.
-        """
+    def start_in_order(self, blocks: DiskBlocks) -> None:
+        """Start queued operations in order. Stop where an exclusive one, such as an eviction, would not be running alone."""
         while self._queue:
-            if running and any(each.is_exclusive for each in (self._queue[0], *running.values())):
+            if (running := self.running) and any(each.is_exclusive for each in (self._queue[0], *running)):
                 break
             operation = self._queue.popleft()
-            self._start_operation(operation, blocks, background if operation.is_background else running)
+            self.start(_run_operation(operation, blocks), operation)
 
-    def start_task(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Start a task that wakes the disk tier's main loop when it ends."""
+    def start(self, work: Coroutine[None, None, None], operation: Operation | None = None) -> None:
+        """Start a writer, or the task of an ``operation``, which is cancelled once its caller stops waiting for the result."""
         task = asyncio.create_task(work)
         task.add_done_callback(lambda _: self._wakeup.set())
-        # If several disk tasks fail, only the first error is propagated. Retrieve every task's exception here, or asyncio would
-        # log the others as never retrieved.
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())
-        return task
-
-    def _start_operation(self, operation: Operation, blocks: DiskBlocks, tasks: RunningOperations) -> None:
-        """Run an operation as a task, which is cancelled once the caller stops waiting for the result."""
-        task = self.start_task(_run_operation(operation, blocks))
-        operation.done.add_done_callback(lambda _: task.cancel())
-        tasks[task] = operation
-
-
-def reap(tasks: dict[asyncio.Task[None], T]) -> None:
-    """Remove the finished tasks from ``tasks``. If one has failed, raise its error."""
-    for task in [task for task in tasks if task.done()]:
-        if not task.cancelled():
-            task.result()
-        del tasks[task]
-
-
-def abandon(blocks: DiskBlocks, tasks: Mapping[asyncio.Task[None], Operation | None]) -> None:
-    """Stop loading blocks from disk, and cancel the disk operations in ``tasks``. Callers that await one get None."""
-    blocks.abort()
-    for task, operation in tasks.items():
-        task.cancel()
+        task.add_done_callback(ignore_outcome)  # If several tasks fail, only the first error is raised.
         if operation is not None:
-            _resolve(operation.done, None)
+            operation.done.add_done_callback(lambda _: task.cancel())
+        self._tasks[task] = operation
+
+    def reap(self) -> None:
+        """Forget the finished tasks. If one has failed, raise its error."""
+        for task in [task for task in self._tasks if task.done()]:
+            if not task.cancelled():
+                task.result()
+            del self._tasks[task]
+
+    def abandon(self, blocks: DiskBlocks) -> None:
+        """Stop loading blocks from disk, and cancel all tasks. Callers that await a running operation get None."""
+        blocks.abort()
+        for task, operation in self._tasks.items():
+            task.cancel()
+            if operation is not None:
+                _resolve(operation.done, None)
+        self._tasks.clear()
 
 
 async def _run_operation(operation: Operation, blocks: DiskBlocks) -> None:

@@ -11,8 +11,10 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
+from dataclasses import dataclass
 from itertools import islice, takewhile
 
+from kvferry.common.waiting import ignore_outcome
 from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, SlotBuffers
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.disk.files import DiskFiles
@@ -24,6 +26,7 @@ from kvferry.types import BlockId, OwnerId
 __all__ = ["Restore"]
 
 
+@dataclass(eq=False)
 class Restore:
     """One read of a prefix's missing blocks from disk into the pool's memory.
 
@@ -39,28 +42,20 @@ class Restore:
             blocks can be dropped now and rewritten when the prefix is next stored.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        arena: Bytes,
-        files: DiskFiles | StripedFiles,
-        buffers: SlotBuffers,
-        owner: OwnerId,
-        held: Sequence[BlockId],
-        records: Sequence[Record],
-        accepts: Callable[[BlockId], bool] = lambda _: True,
-    ) -> None:
-        self.num_ready = len(held) - len(records)
+    store: Store
+    arena: Bytes
+    files: DiskFiles | StripedFiles
+    buffers: SlotBuffers
+    owner: OwnerId
+    held: Sequence[BlockId]
+    records: Sequence[Record]
+    accepts: Callable[[BlockId], bool] = lambda _: True
+
+    def __post_init__(self) -> None:
+        self.num_ready = len(self.held) - len(self.records)
         self.corrupt: Record | None = None
         self.damaged: list[Record] = []
-        self._store = store
-        self._arena = arena
-        self._files = files
-        self._buffers = buffers
-        self._owner = owner
-        self._held = held
-        self._accepts = accepts
-        self._blocks = list(zip(held[self.num_ready :], records, strict=True))
+        self._blocks = list(zip(self.held[self.num_ready :], self.records, strict=True))
         self._copying = threading.Condition()
         self._num_copying = 0
         self._is_aborted = False
@@ -70,8 +65,8 @@ class Restore:
 
         Raises OSError if the disk fails.
         """
-        size = self._buffers.slots
-        group_batches = self._buffers.group_batches
+        size = self.buffers.slots
+        group_batches = self.buffers.group_batches
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
         reads = ((batch, threads.submit(self._load, batch)) for batch in batches)
         reading = deque(islice(reads, max_batches + group_batches - 1))
@@ -80,14 +75,14 @@ class Restore:
                 intact: list[tuple[BlockId, Record]] = []
                 for failed in await _collect([read for _, read in islice(reading, group_batches)]):
                     batch, _ = reading.popleft()
-                    if not self._is_held() or (batch[0] is self._blocks[0] and not self._accepts(batch[0][0])):
+                    if not self._is_held() or (batch[0] is self._blocks[0] and not self.accepts(batch[0][0])):
                         return
                     reading.extend(islice(reads, 1))
                     intact += [] if self.damaged else batch[: min(failed, default=len(batch))]
                     self.damaged += (batch[index][1] for index in failed)
                 self.corrupt = next(iter(self.damaged), None)
                 if intact:
-                    self._store.seal_copies(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
+                    self.store.seal_copies(self.owner, [block for block, _ in intact], [record.key for _, record in intact])
                     self.num_ready += len(intact)
                     on_progress()
         finally:
@@ -100,7 +95,7 @@ class Restore:
             self._copying.wait_for(lambda: not self._num_copying)
 
     def _is_held(self) -> bool:
-        return not self._is_aborted and self._store.blocks_of(self._owner) == self._held
+        return not self._is_aborted and self.store.blocks_of(self.owner) == self.held
 
     def _load(self, batch: Sequence[tuple[BlockId, Record]]) -> list[int]:
         """Read a batch into the pool's memory on this thread, and return the sorted indices of its corrupt blocks."""
@@ -108,18 +103,18 @@ class Restore:
             return []
         # Sort by slot, so that adjacent slots are read in one I/O request.
         order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)
-        with self._buffers.borrow() as buffer:
-            self._files.read_contents(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
+        with self.buffers.borrow() as buffer:
+            self.files.read_contents(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
             with self._copying:
                 if not self._is_held():
                     return []
                 self._num_copying += 1
             try:
-                checksums = buffer.copy_and_hash(self._arena, [batch[index][0] for index in order], to_pool=True)
+                checksums = buffer.copy_and_hash(self.arena, [batch[index][0] for index in order], to_pool=True)
                 corrupt = [index for index, found in zip(order, checksums, strict=True) if found != batch[index][1].checksum]
                 if corrupt:  # After a power failure, a slot can have its earlier contents, which may have been erased since.
                     buffer.memory.fill(0)
-                    buffer.empty(self._arena, [batch[index][0] for index in corrupt])
+                    buffer.empty(self.arena, [batch[index][0] for index in corrupt])
             finally:
                 with self._copying:
                     self._num_copying -= 1
@@ -134,9 +129,7 @@ async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
     read fails, its error is raised.
     """
     last = asyncio.wrap_future(reads[-1])
-    # Keep asyncio from logging "exception was never retrieved" for this wrapper future. The original future keeps the error,
-    # which is raised when that read's result is collected.
-    last.add_done_callback(lambda _: last.cancelled() or last.exception())
+    last.add_done_callback(ignore_outcome)  # The original future keeps the error, and raises it when its result is collected.
     await asyncio.wait([last], timeout=GROUP_SECONDS)
     first = reads[0].result() if reads[0].done() else await asyncio.wrap_future(reads[0])
     return [first, *(read.result() for read in takewhile(lambda read: read.done() and not read.exception(), reads[1:]))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -28,25 +29,20 @@ _SLICE = 2048
 _SLOW_WEIGHT = 8
 
 
+@dataclass(eq=False)
 class OpenSweep:
     """One pass that removes erased blocks from an open disk tier. It raises OSError if a disk fails. Event loop only."""
 
-    def __init__(
-        self,
-        blocks: DiskBlocks,
-        floors: DiskFloors,
-        files: StripedFiles,
-        drives: Mapping[Path, Drive],
-        threads: DiskThreads,
-        cutoffs: Cutoffs,
-    ) -> None:
-        self._blocks = blocks
-        self._floors = floors
-        self._files = files
-        self._drives = {directory: drives[directory] for directory in files.directories}
-        self._is_whole = len(self._drives) == len(drives)
-        self._threads = threads
-        self._cutoffs = cutoffs
+    blocks: DiskBlocks
+    floors: DiskFloors
+    files: StripedFiles
+    drives: Mapping[Path, Drive]
+    threads: DiskThreads
+    cutoffs: Cutoffs
+
+    @property
+    def _is_whole(self) -> bool:
+        return len(self.files.directories) == len(self.drives)
 
     async def run(self) -> Tally:
         """Remove erased blocks from the disk files of the current model and layout, and then from those of all others.
@@ -55,20 +51,21 @@ class OpenSweep:
         files, whose blocks were already counted one by one as they were removed from the disk index.
         """
         active = Tally()
-        if self._blocks.store.has_only_values or not all(floor.scope.marker for floor in self._cutoffs):
+        if self.blocks.store.has_only_values or not all(floor.scope.marker for floor in self.cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
             await self._zero_torn_slots()
         # Pause disk writes while erased blocks are removed from the files of other models and layouts. A write to a full disk
         # makes room by truncating those files, which must not happen while the removal reads and changes them.
-        async with self._blocks.pause_writes():
-            sweep = partial(sweep_formats, self._drives, self._files.paths, self._cutoffs, is_whole=self._is_whole)
+        async with self.blocks.pause_writes():
+            working = {directory: self.drives[directory] for directory in self.files.directories}
+            sweep = partial(sweep_formats, working, self.files.paths, self.cutoffs, is_whole=self._is_whole)
             tally = await self._run_on_thread(sweep)
         tally.left += active.left
         return tally
 
     async def _drop_dead(self, tally: Tally) -> None:
-        table = self._blocks.index.slots
+        table = self.blocks.index.slots
         slots, turns = await self._run_on_thread(partial(self._find_dead, table, tally))
         while len(slots):
             num_done = await self._drop_some(slots[:_SLICE], turns[:_SLICE])
@@ -77,17 +74,17 @@ class OpenSweep:
 
     async def _drop_some(self, slots: Slots, turns: Rows) -> int:
         """Remove the records of some first ``slots``, if their write times are still ``turns``. Return how many are done."""
-        table = self._blocks.index.slots
+        table = self.blocks.index.slots
         rows = table.rows[slots]
-        survives = self._floors.select_surviving_copies(rows)
+        survives = self.floors.select_surviving_copies(rows)
         weights = np.where(survives | ~has_parent(rows), _SLOW_WEIGHT, 1)
         num_done = int(np.count_nonzero(weights.cumsum() <= _SLICE))
         is_due = rows[:, TURN] == turns
         is_due[num_done:] = False
         records = list(map(table.read, table.select_used(slots[is_due & survives]).tolist()))
         others = table.select_used(slots[is_due & ~survives])
-        self._floors.note_removals(table.rows, others[has_parent(table.rows[others])])
-        await self._blocks.drop_erased(records, others)
+        self.floors.note_removals(table.rows, others[has_parent(table.rows[others])])
+        await self.blocks.drop_erased(records, others)
         return num_done
 
     def _find_dead(self, table: RecordTable, tally: Tally) -> tuple[Slots, Rows]:
@@ -95,12 +92,12 @@ class OpenSweep:
 
         The times let the caller detect that a slot has since been reused for another block.
         """
-        weights = self._blocks.store.weights
+        weights = self.blocks.store.weights
         slots = table.list_used(0, len(table))
         turns = table.rows[slots, TURN]
-        is_dead = select_erased(table.rows, slots, self._cutoffs, weights)
-        if self._blocks.store.has_only_values:
-            is_dead |= select_removed_values(table.rows, slots, self._cutoffs, is_whole=self._is_whole)
+        is_dead = select_erased(table.rows, slots, self.cutoffs, weights)
+        if self.blocks.store.has_only_values:
+            is_dead |= select_removed_values(table.rows, slots, self.cutoffs, is_whole=self._is_whole)
         tally.count_left(weights, table.rows[slots[~is_dead], TENANT])
         return slots[is_dead], turns[is_dead]
 
@@ -109,27 +106,27 @@ class OpenSweep:
 
         A slot that is reused meanwhile is skipped, because the new block overwrites it.
         """
-        blocks = self._blocks
+        blocks = self.blocks
         table = blocks.index.slots
-        step = count_zeroed_at_once(self._files.slot_bytes)
+        step = count_zeroed_at_once(self.files.slot_bytes)
         async with blocks.pause_writes():
             await blocks.sync()
-        for allocated in self._files.scan_allocated():
+        for allocated in self.files.scan_allocated():
             free = table.select_unzeroed(allocated)
             for first in range(0, len(free), step):
                 async with blocks.pause_writes():
                     batch = table.select_empty(free[first : first + step])
-                    await self._run_on_thread(partial(self._files.zero, batch))
+                    await self._run_on_thread(partial(self.files.zero, batch))
                     table.mark_zeroed(batch)
             await asyncio.sleep(0)
-        await self._run_on_thread(self._files.sync_contents)
+        await self._run_on_thread(self.files.sync_contents)
 
     async def _zero_torn_slots(self) -> None:
         """After a power failure, zero the slots that fail their checksums, because their bytes may be an erased block's."""
-        if await self._run_on_thread(self._files.may_be_torn):
-            await self._blocks.verify_all()
+        if await self._run_on_thread(self.files.may_be_torn):
+            await self.blocks.verify_all()
             await self._zero_free_slots()
-            await self._run_on_thread(self._files.mark_intact)
+            await self._run_on_thread(self.files.mark_intact)
 
     async def _run_on_thread(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, partial(self._threads.run_untimed, work))
+        return await asyncio.get_running_loop().run_in_executor(self.threads, partial(self.threads.run_untimed, work))

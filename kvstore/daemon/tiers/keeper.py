@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,12 +22,14 @@ from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, get_tenant
+from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.order.files import replace_file
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.pin_file import SavedPin, format_pins, parse_pins
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, RetainedPrefixes
@@ -220,7 +221,7 @@ class Keeper:
         for key in list(pending):
             if store is None or not self._state.serves(store) or (index := self._disk.index()) is None:
                 return
-            keys = _find_chain(index, key)
+            keys = await Catalog(store.allocator, index).find_chain(key.hex())
             saved = self._pins.get(key)
             if keys and saved:
                 must_retry = saved.pin is Pin.HARD or store.is_growing
@@ -246,16 +247,6 @@ class Keeper:
         store.ask(lambda pool, _: self._pin(pool, keys[-1]))
 
 
-def _find_chain(index: DiskIndex, last: BlockKey) -> tuple[BlockKey, ...]:
-    """Return the block keys of the prefix that ends at the key ``last``, or an empty tuple if any block is not on disk."""
-    chain: dict[BlockKey, None] = {}
-    key: BlockKey | None = last
-    while key is not None and key not in chain and (record := index.get(key)):
-        chain[key] = None
-        key = record.parent
-    return tuple(reversed(chain)) if key is None else ()
-
-
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
@@ -272,11 +263,7 @@ def _replace_all(disk: DiskTier, paths: Sequence[Path], data: bytes) -> None:
 
 def _replace(path: Path, data: bytes) -> None:
     """Atomically replace the contents of the file ``path`` with ``data``, or delete the file if ``data`` is empty."""
-    if not data:
+    if data:
+        replace_file(path, [data], lambda: None)
+    else:
         path.unlink(missing_ok=True)
-        return
-    with open(temporary := path.with_suffix(".new"), "wb", opener=partial(os.open, mode=0o600)) as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)

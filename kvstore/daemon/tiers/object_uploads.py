@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 from kvferry.common.supervisor import report_failure
 from kvferry.errors import KvferryError
@@ -33,6 +34,7 @@ from kvferry.types import BlockId
 _POLL_SECONDS = 0.1
 
 
+@dataclass(eq=False)
 class Uploader:
     """Works through a pool's queue of blocks to upload. Event loop only.
 
@@ -41,12 +43,9 @@ class Uploader:
         find_unnamed_tenant: Returns the ID of a block's tenant if memory does not record it.
     """
 
-    def __init__(
-        self, state: CurrentStore, is_dead: Callable[[BlockKey], bool], find_unnamed_tenant: Callable[[BlockKey], int]
-    ) -> None:
-        self._state = state
-        self._is_dead = is_dead
-        self._find_unnamed_tenant = find_unnamed_tenant
+    state: CurrentStore
+    is_dead: Callable[[BlockKey], bool]
+    find_unnamed_tenant: Callable[[BlockKey], int]
 
     async def pause(self) -> None:
         """Sleep until the upload queue is due to be checked again."""
@@ -71,7 +70,7 @@ class Uploader:
         """Upload queued blocks concurrently until none is left, the bucket fails, or the pool changes its model or layout."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while self._state.store_or_none is pool.store and pool.bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
+            while self.state.store_or_none is pool.store and pool.bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
                 # Throttle uploads during a restore, because a request is waiting for its downloads.
                 max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size
                 for run in await self.find_due(pool, max_uploads - len(uploads), skip=uploads):
@@ -87,7 +86,7 @@ class Uploader:
         objects = _name_objects(pool, run)
         try:
             if await self._are_uploaded(pool, objects) or await self._write_all(pool, objects):
-                pool.backlog.remove(run)
+                pool.backlog.remove(run[-1].key)
                 return
         except KvferryError:  # The bucket client has logged the failed upload.
             pool.window.record_failure()
@@ -134,17 +133,17 @@ class Uploader:
         it.
         """
         floors = pool.floors
-        if floors is not None and not floors.is_current:
+        if floors is not None and not floors.ledger.is_current:
             return False
         keys = [stored.key for stored in run]
         blocks = [block for block in pool.store.find(keys) if block is not None]
-        if len(blocks) < len(run) or any(map(self._is_dead, keys)):
+        if len(blocks) < len(run) or any(map(self.is_dead, keys)):
             return False
         origin = self._describe_origin(pool, run)
         with pool.backlog.watching(run) as is_unchanged:
             buffer, records = await pool.threads.run(lambda: _gather(pool, run, blocks, origin))
             await pool.backlog.catch_up()
-        if self._state.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
+        if self.state.store_or_none is not pool.store or not is_unchanged() or self.is_dead(keys[0]):
             return False
         started = pool.clock.now()
         with floors.uploading(name, origin) if floors else contextlib.nullcontext():
@@ -161,7 +160,7 @@ class Uploader:
             return UNKNOWN_ORIGIN
         # Find the object's tenant from its blocks' namespaces. They are all equal, except that some may still be "", so max()
         # returns the real one.
-        tenant = hash_tenant(max(block.namespace for block in blocks)) or self._find_unnamed_tenant(run[0].key)
+        tenant = hash_tenant(max(block.namespace for block in blocks)) or self.find_unnamed_tenant(run[0].key)
         stamp = pool.floors.order.clock.stamp()
         age = pool.clock.now() - min(block.stored_at for block in blocks)
         # Erasing a tenant or model deletes its objects with earlier timestamps, so use the time at which the oldest block was

@@ -14,10 +14,12 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from itertools import count
 
 from kvferry.clock import Clock
+from kvferry.common.bounded import BoundedDict
 from kvferry.common.protocol.extra_keys import is_extra
 from kvferry.common.supervisor import restarting
 from kvferry.errors import KvferryError, PeerUnavailableError
@@ -54,6 +56,7 @@ _READ_SECONDS = 2.0
 _MAX_INTERRUPTED = 1024
 
 
+@dataclass(eq=False)
 class ObjectTier:
     """Uploads one pool's cached blocks to the object store, and restores them on a cache miss. Event loop only.
 
@@ -63,35 +66,28 @@ class ObjectTier:
         find_unnamed_tenant: Returns the ID of a block's tenant if memory does not record it.
     """
 
-    def __init__(
-        self,
-        arena: Bytes,
-        bucket: Bucket,
-        clock: Clock,
-        floors: BucketFloors | None = None,
-        is_dead: Callable[[BlockKey], bool] = lambda _: False,
-        find_unnamed_tenant: Callable[[BlockKey], int] = lambda _: NO_TENANT,
-        *,
-        state: CurrentStore,
-        costs: CostModel,
-    ) -> None:
-        self._floors = floors
-        self._state = state
-        self._costs = costs
-        self._arena = arena
-        self._bucket = bucket
-        self._clock = clock
+    arena: Bytes
+    bucket: Bucket
+    clock: Clock
+    floors: BucketFloors | None = None
+    is_dead: Callable[[BlockKey], bool] = lambda _: False
+    find_unnamed_tenant: Callable[[BlockKey], int] = lambda _: NO_TENANT
+    _: KW_ONLY
+    state: CurrentStore
+    costs: CostModel
+
+    def __post_init__(self) -> None:
         self._threads = CopyThreads()
-        self._uploader = Uploader(state, is_dead, find_unnamed_tenant)
+        self._uploader = Uploader(self.state, self.is_dead, self.find_unnamed_tenant)
         self._pool: ObjectPool | None = None
         # For each prefix whose download from the bucket timed out, the key of the block at which it stopped. The bucket may still
         # have that block, so a client that is willing to wait gets another attempt instead of a miss.
-        self._interrupted: dict[BlockKey, None] = {}
+        self._interrupted = BoundedDict[BlockKey, None](_MAX_INTERRUPTED)
         self._timed_out_at = -math.inf
         self._numbers = count(1)
         self._cost = Cost()
-        if floors is not None:
-            floors.order.on_floor.append(self._drop_buffers)
+        if self.floors is not None:
+            self.floors.order.on_floor.append(self._drop_buffers)
 
     def use(self) -> TierUse | None:
         """Return the numbers of uploaded, restored and corrupt blocks, or None before the first worker has attached.
@@ -159,14 +155,14 @@ class ObjectTier:
         """Count a restore into ``store`` that has just ended, and update the estimate of the bucket's speed."""
         if (pool := self._current()) is not None and pool.store is store:
             pool.restored += num_blocks
-        seconds = self._clock.now() - started
+        seconds = self.clock.now() - started
         if not num_blocks:
             # A restore that returned no blocks updates the estimate of the bucket's speed only if it timed out, since a plain
             # miss says nothing about speed. Of several concurrent restores that time out, only the first counts, so that one
             # stall does not dominate the estimate.
             if seconds < _READ_SECONDS or started < self._timed_out_at:
                 return
-            self._timed_out_at = self._clock.now()
+            self._timed_out_at = self.clock.now()
         self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
 
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
@@ -175,7 +171,7 @@ class ObjectTier:
         A bucket error gives False.
         """
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
-            if await self._bucket.has(name_of(folder, keys)):
+            if await self.bucket.has(name_of(folder, keys)):
                 return await self._learn_erases()
         return False
 
@@ -186,12 +182,12 @@ class ObjectTier:
         num_stored = 0
         with contextlib.suppress(KvferryError, TimeoutError):
             async with asyncio.timeout(_READ_SECONDS):
-                while self._bucket.works(BucketOperation.HAS):
+                while self.bucket.works(BucketOperation.HAS):
                     max_runs = (len(keys) - num_stored) // RUN_BLOCKS
                     while max_runs:
                         num_runs = (max_runs + 1) // 2
                         end = num_stored + num_runs * RUN_BLOCKS
-                        if await self._bucket.has(name_of(pool.folder, [keys[end - 1]])):
+                        if await self.bucket.has(name_of(pool.folder, [keys[end - 1]])):
                             num_stored = end
                             max_runs -= num_runs
                         else:
@@ -214,16 +210,16 @@ class ObjectTier:
 
         async def delete_runs(index: int) -> None:
             if search.has_batches or (index + 1) % RUN_BLOCKS == 0:
-                existed.append(await self._bucket.remove_existing(name_of(pool.folder, [keys[index]])))
+                existed.append(await self.bucket.remove_existing(name_of(pool.folder, [keys[index]])))
             for found in reversed(await search.list_dependents(keys[index])):
-                await self._bucket.remove(found.name)
+                await self.bucket.remove(found.name)
                 other_blocks.append(count_blocks(found.nbytes, pool.store.layout.block_bytes))
 
         ends = [index for index in range(first_block, len(keys)) if search.has_short_runs or (index + 1) % RUN_BLOCKS == 0]
         # Delete from the end of the prefix, so that the rest can still be found if the deletion fails.
         await run_each(delete_runs, ends[::-1])
         num_blocks = existed.count(True) * RUN_BLOCKS + sum(other_blocks)
-        if None in existed and not num_blocks and not await self._bucket.may_read():
+        if None in existed and not num_blocks and not await self.bucket.may_read():
             why = "it accepted the deletion, but answers 403 to reads"
             raise PeerUnavailableError("cannot tell whether the object store had the prefix", why=why, hint="Grant s3:GetObject.")
         return num_blocks
@@ -238,26 +234,26 @@ class ObjectTier:
 
     async def flush(self) -> None:
         """Wait until all blocks that are queued for upload are in the bucket, or until the bucket fails."""
-        while (pool := self._current()) is not None and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
+        while (pool := self._current()) is not None and self.bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
             if not await self._uploader.find_due(pool, 1):
                 return
             await self._uploader.pause()
 
     async def close(self) -> None:
         """Wait for the threads that access the pool's memory. Call this after :meth:`run` has ended."""
-        self._bucket.close()
+        self.bucket.close()
         await self._threads.close()
 
     def _find_break_even(self) -> int | None:
         """Return the fewest blocks that are faster to restore than to compute, or None if the bucket is too slow or failing."""
-        computing = self._costs.computing()
-        if not self._cost.pays(computing) or not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
+        computing = self.costs.computing()
+        if not self._cost.pays(computing) or not self.bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return None
         return max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
 
     async def _learn_erases(self) -> bool:
         """Reread the operators' erase requests from the bucket if the cached list is old. Return whether it is current."""
-        return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
+        return self.floors is None or await self.floors.ledger.catch_up(_READ_SECONDS)
 
     async def _plan_restore(self, pool: ObjectPool, keys: Sequence[BlockKey], stored: int) -> list[str]:
         """Return the objects to read for the blocks after ``keys[:stored]``, or none if recomputing would be faster."""
@@ -281,7 +277,7 @@ class ObjectTier:
         An object is named after its last block. If all objects held the same number of blocks, the names would follow from
         ``keys``. Some pools also upload shorter objects, so the bucket must be searched.
         """
-        if not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
+        if not self.bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return []
         with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if pool.backlog.is_tail(keys[0]):
@@ -305,16 +301,16 @@ class ObjectTier:
         after each download for objects that continue the prefix.
         """
         store = pool.store
-        started = self._clock.now()
+        started = self.clock.now()
         deadline = started + _READ_SECONDS
         num_restored = 0
         # Stop if the worker has detached, or the pool's memory has been given to another model or layout.
-        while names and self._state.serves(store):
+        while names and self.state.serves(store):
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             read = partial(read_objects, pool, keys, names, deadline=deadline, tenant=hash_tenant(namespace))
             names = []
             try:
-                restored = await fill(store, self._arena, owner, keys, stored, read, namespace=namespace)
+                restored = await fill(store, self.arena, owner, keys, stored, read, namespace=namespace)
                 num_restored += len(restored)
                 has_advanced = restored.stop > stored
                 stored = restored.stop
@@ -322,7 +318,7 @@ class ObjectTier:
                     # Recount the cached prefix before searching the bucket for more. The restored blocks may have filled a gap,
                     # after which further blocks were already in memory.
                     stored = store.count_prefix(keys)
-                    if self._clock.now() < deadline:
+                    if self.clock.now() < deadline:
                         names = await self._search(pool, keys, stored)
             except KvferryError:  # A bucket error counts as a miss. The bucket client has logged it.
                 return stored
@@ -331,21 +327,19 @@ class ObjectTier:
         self.record_restore(store, num_restored, started)
         # If the restore made progress but ran out of time, remember where it stopped, so that a waiting client can retry from
         # there. Allow a margin before the deadline, because a timer may fire slightly early.
-        if num_restored and self._clock.now() >= deadline - _LATENCY_SECONDS:
+        if num_restored and self.clock.now() >= deadline - _LATENCY_SECONDS:
             self._note_interruption(keys, stored)
         return stored
 
     def _note_interruption(self, keys: Sequence[BlockKey], num_cached: int) -> None:
         if num_cached < len(keys):
             self._interrupted[keys[num_cached]] = None
-        if len(self._interrupted) > _MAX_INTERRUPTED:
-            del self._interrupted[next(iter(self._interrupted))]
 
     def _current(self) -> ObjectPool | None:
         """Return the object tier's state for the pool's current model and layout, or None if no worker has set them."""
-        store = self._state.store_or_none
+        store = self.state.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
-            self._pool = ObjectPool(store, self._arena, self._bucket, self._clock, self._threads, self._floors)
+            self._pool = ObjectPool(store, self.arena, self.bucket, self.clock, self._threads, self.floors)
         return self._pool if store is not None else None
 
     def _drop_buffers(self) -> None:

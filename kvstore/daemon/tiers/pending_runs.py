@@ -118,9 +118,6 @@ class PendingRuns:
             if end not in self._values:
                 self._ends.put(end)
 
-    def remove(self, run: Run) -> None:
-        self._drop(run[-1].key)
-
     @contextlib.contextmanager
     def watching(self, run: Run) -> Iterator[Callable[[], bool]]:
         """Detect whether any block of the upload ``run`` is evicted within this context, which would invalidate a copy of it.
@@ -135,7 +132,7 @@ class PendingRuns:
         finally:
             del self._watched[id(keys)]
 
-    def _drop(self, end: BlockKey) -> None:
+    def remove(self, end: BlockKey) -> None:
         self._ends.pop(end)
         self._tails.pop(end, None)
 
@@ -151,14 +148,11 @@ class PendingRuns:
             # Find the index in ``keys`` at which this batch of blocks starts. SGLang stores a prefix in batches, and ``place`` is
             # a block's index within its batch. The result is negative if the batch starts before ``keys[0]``.
             start = end - 1 - last.place
-            if self._is_leaf(keys[end - 1]):
+            if keys[end - 1] not in self._store.allocator.num_children:
                 ends.append(keys[end - 1])
             ends += [keys[index] for index in range(start + RUN_BLOCKS - 1, end, RUN_BLOCKS) if index >= 0]
             end = start
         return ends
-
-    def _is_leaf(self, key: BlockKey) -> bool:
-        return self._store.ask(lambda pool, _: key not in pool.num_children)
 
     def _ends_run(self, pool: BlockPool, key: BlockKey, place: int) -> bool:
         if place % RUN_BLOCKS == RUN_BLOCKS - 1:
@@ -184,7 +178,7 @@ class PendingRuns:
             key = event.key
             if isinstance(event, Removed):
                 removed.add(key)
-                self._drop(key)
+                self.remove(key)
                 self._values.pop(key)
             elif (block := stored.get(key)) is None:
                 continue
@@ -203,7 +197,7 @@ class PendingRuns:
         """
         run = self._read_tail(self._tails[end]) if end in self._tails else self._read_run(end)
         if run is None:
-            self._drop(end)
+            self.remove(end)
         return run
 
     def _read_tail(self, tail: _Tail) -> Run | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
@@ -55,6 +55,7 @@ class PeerSource(Protocol):
     ) -> int: ...
 
 
+@dataclass(eq=False)
 class Restorer:
     """Loads a request's missing blocks from disk, peers or the object store before the worker gets its blocks. Event loop only.
 
@@ -62,31 +63,22 @@ class Restorer:
     shards that earlier kvferry releases stored separately for each tensor-parallel rank.
     """
 
-    def __init__(
-        self,
-        sources: Sequence[Source],
-        local: Source | None = None,
-        peers: PeerSource | None = None,
-        *,
-        state: PoolState,
-        holds: Holds,
-        gate: Gate,
-        disk: DiskTier | None,
-        objects: ObjectTier | None,
-    ) -> None:
-        self._state = state
-        self._holds = holds
-        self._gate = gate
-        self._disk = disk
-        self._objects = objects
-        self._sources = sources
-        self._local = local
-        self._peers = peers
+    sources: Sequence[Source]
+    local: Source | None = None
+    peers: PeerSource | None = None
+    _: KW_ONLY
+    state: PoolState
+    holds: Holds
+    gate: Gate
+    disk: DiskTier | None
+    objects: ObjectTier | None
+
+    def __post_init__(self) -> None:
         self._shards = None
-        if disk is not None or objects is not None:
+        if self.disk is not None or self.objects is not None:
             from kvferry._released.shards.source import ShardSource  # Code for earlier releases is loaded only on demand.
 
-            self._shards = ShardSource(state=state, order=gate.order, disk=disk, objects=objects)
+            self._shards = ShardSource(state=self.state, order=self.gate.order, disk=self.disk, objects=self.objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}
         # The timeout of each running restore, by the ID of the lease that holds its blocks.
@@ -125,7 +117,7 @@ class Restorer:
             OverloadedError: ``waits`` is set, and the call has timed out or too many calls are waiting. The caller retries until
                 its own deadline.
         """
-        store = self._state.generation.store
+        store = self.state.generation.store
         owner = request.owner
 
         def count_hits() -> int:
@@ -140,17 +132,17 @@ class Restorer:
         def would_find_more() -> bool:
             if not waits or (num_hits := count_hits()) == len(request.keys):
                 return False
-            tiers = (self._disk, None if skip_objects else self._objects)
+            tiers = (self.disk, None if skip_objects else self.objects)
             is_in_tier = any(tier is not None and tier.can_restore_soon(request.keys[num_hits]) for tier in tiers)
             return is_in_tier or store.num_refusals > num_refusals
 
-        if not self._sources or owner in self._leases or count_hits() == len(request.keys):
+        if not self.sources or owner in self._leases or count_hits() == len(request.keys):
             return take()
         if len(self._leases) >= _MAX_WAITING:
             if waits:
                 raise _make_busy_error()
             return take()
-        self._state.session.on_end(self.worker_left)
+        self.state.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
         # Remember the pool's count of failed allocations before each attempt to load the blocks into memory. If the count rises,
         # the attempt may have run out of memory, and is worth retrying. The initial -1 makes a timeout before the first attempt
@@ -230,7 +222,7 @@ class Restorer:
 
     async def _bring(self, source: Source, lease: OwnerId, request: Acquire, stored: int, *, waits: bool) -> int:
         """Do :meth:`Source.bring`. With ``waits``, the restore's timeout is paused during a read from peers."""
-        peers = self._peers
+        peers = self.peers
         timeout = self._timeouts[lease]
         now = asyncio.get_running_loop().time
         seconds_left = (timeout.when() or 0.0) - now()
@@ -252,19 +244,19 @@ class Restorer:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._in_flight[done] = keys
         try:
-            for source in self._sources:
-                if request.skip_peer_fetch and source is not self._local:
+            for source in self.sources:
+                if request.skip_peer_fetch and source is not self.local:
                     continue
-                if skip_objects and source is self._objects:
+                if skip_objects and source is self.objects:
                     continue
                 if stored < len(keys) and await self._bring(source, lease, request, stored, waits=waits) > stored:
                     # If this tier or peer has delivered data that was since replaced, deleted or erased, evict it now, so that
                     # the next one is asked for a newer version.
                     if not stored:
-                        self._gate.clear(keys, namespace)
+                        self.gate.clear(keys, namespace)
                     before = stored
                     stored = self._hold(lease, keys)
-                    tier = 0 if source is self._local else 2 if source is self._objects else 1
+                    tier = 0 if source is self.local else 2 if source is self.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
             # Other requests for the same blocks wait on ``done`` instead of repeating this restore. Resolve it only if all
             # sources were tried. If peers or the bucket were skipped, it is cancelled below, which tells those requests to run
@@ -283,15 +275,15 @@ class Restorer:
         restore.
         """
         # Abort the restore if the worker has detached from the sidecar: reading ``generation`` raises in that case.
-        _ = self._state.generation
-        return len(self._holds.lease(lease, keys, _LEASE_SECONDS + extra_seconds, counts=False, extends=True))
+        _ = self.state.generation
+        return len(self.holds.lease(lease, keys, _LEASE_SECONDS + extra_seconds, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
         """Return whether the request has missing blocks to restore, and the pool has room for all the blocks that it needs.
 
         Room is not checked if the caller wants only the cached prefix (``hits_only``).
         """
-        return stored < len(request.keys) and (hits_only or request.blocks - stored <= self._state.generation.store.available)
+        return stored < len(request.keys) and (hits_only or request.blocks - stored <= self.state.generation.store.available)
 
 
 def _make_busy_error() -> OverloadedError:

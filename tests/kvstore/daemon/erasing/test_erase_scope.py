@@ -81,7 +81,7 @@ def test_erase_through_the_router_fails_and_lists_the_instances_whose_sidecars_i
 
 def test_erase_counts_the_blocks_of_a_bucket_once_even_if_several_sidecars_share_it(erase, start, monkeypatch):
     def report(eraser, _):
-        return TierErasure(eraser._tier, is_done=True, num_unattributed=16 if eraser._tier in ("disk", "object store") else 0)
+        return TierErasure(eraser.tier, is_done=True, num_unattributed=16 if eraser.tier in ("disk", "object store") else 0)
 
     monkeypatch.setattr(Eraser, "report", report)
     _, output = erase([start("a"), start("b")], "--tenant=acme")

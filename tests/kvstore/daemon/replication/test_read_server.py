@@ -44,7 +44,7 @@ def wanted(
 
 def lending(node: CachePool, disk: Disk) -> ReadServer:
     parts = {name: getattr(node, name) for name in ("state", "gate")}
-    replicator = Replicator(EmbeddedDirectory(ManualClock()), Random(1), **parts)
+    replicator = Replicator(EmbeddedDirectory(ManualClock()), Random(1), reads=node.reads, **parts)
     parts |= {name: getattr(node, name) for name in ("holds", "pending_writes", "pushes")}
     return ReadServer(replicator=replicator, disk=disk, **parts)
 

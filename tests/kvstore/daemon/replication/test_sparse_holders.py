@@ -85,7 +85,7 @@ async def test_replication_knows_which_peers_have_a_whole_prefix(fleet):
     directory, holder, reader = fleet
     await publish(directory, holder, PLAIN[:30])
     await publish(directory, reader, PLAIN[:10])
-    assert await find_whole_holders(directory, PLAIN[:20], await directory.nodes(), 8) == {"holder"}
+    assert await find_whole_holders(directory, PLAIN[:20], await directory.nodes()) == {"holder"}
 
 
 async def test_peer_finds_a_new_prefix_in_a_full_directory_and_the_holder_announces_that_it_is_full(fleet, monkeypatch):

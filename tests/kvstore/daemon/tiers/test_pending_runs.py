@@ -45,7 +45,7 @@ async def test_upload_queue_follows_the_cached_blocks_and_detects_evictions_duri
             assert is_unchanged() == has_stayed
             outcomes.add(has_stayed)
             if has_stayed:
-                pending.remove(run)
+                pending.remove(run[-1].key)
                 uploaded.add(keys)
     assert outcomes == {False, True}
 
