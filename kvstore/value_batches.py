@@ -56,6 +56,14 @@ class CommitValues:
 
 
 @dataclass(frozen=True, slots=True)
+class DeleteValues:
+    """Deletes the values with the heads ``keys``. With ``if_stored``, nothing is done unless the sidecar has the first."""
+
+    keys: tuple[BlockKey, ...]
+    if_stored: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class FindValues:
     """Asks a peer for up to ``max_blocks`` keys: those of the values that it can send from its memory."""
 

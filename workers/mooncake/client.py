@@ -100,19 +100,22 @@ class MooncakeClient(Client):
         return self._read("lookup", self._hash_heads(keys), None, _LEASE_SECONDS)
 
     def remove(self, key: str, *, keeps_leased: bool) -> bool | None:
-        """Delete a value, and return whether the sidecar had it. Return None if a lease still protects it."""
+        """Delete a value, and return whether the sidecar or a peer had it. Return None if a lease still protects it."""
         [head] = self._hash_heads([key])
         with self._lock:
             if keeps_leased and head in self._read_at and self._read_at[head] > time.monotonic() - _LEASE_SECONDS:
                 return None
             self._read_at.pop(head, None)
-        if (channels := self._get_channels(changes=True)) is None:
-            return self.delete_value(key)
-        with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-            deleted = calls.delete((head, *self._hash_aliases([key])) if self._alias_spec else (head,))
-        if not deleted.is_done:
-            self.delete_value(key)
-        return bool(deleted.found[0])
+        was_stored = False
+        if (channels := self._get_channels(changes=True)) is not None:
+            with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+                deleted = calls.delete_if_stored((head, *self._hash_aliases([key])) if self._alias_spec else (head,))
+            was_stored = bool(deleted.found[0])
+            if deleted.is_done:
+                return was_stored
+        # A delete hides the peers' copies, so the lookup comes first. A miss is deleted too, because the directory may lag.
+        was_stored = was_stored or self._look_up("remove", [head], None, 0.0) != [MISSING]
+        return self.delete_value(key) or was_stored
 
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
         """Remove this tenant's values from the fleet. Return how many this sidecar had, and False, as no peer has any left."""
@@ -129,15 +132,18 @@ class MooncakeClient(Client):
         return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 
     def _read(self, what: str, heads: list[BlockKey], take: Take | None, retention: float) -> list[int]:
-        """Do :meth:`BlockingCalls.read`, and lease the values."""
-        if (channels := self._get_channels(changes=False)) is None:
-            found = Job(self._jobs, what, partial(self._values.read, heads, take, retention), None).result()
-            sizes = [MISSING if size is None else size for size in found]
-        else:
-            with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-                sizes = calls.read(heads, take, retention)
+        """Do :meth:`_look_up`, and lease the values."""
+        sizes = self._look_up(what, heads, take, retention)
         self._lease(heads, sizes)
         return sizes
+
+    def _look_up(self, what: str, heads: list[BlockKey], take: Take | None, retention: float) -> list[int]:
+        """Do :meth:`BlockingCalls.read`, on the event loop if this thread has no channel."""
+        if (channels := self._get_channels(changes=False)) is None:
+            found = Job(self._jobs, what, partial(self._values.read, heads, take, retention), None).result()
+            return [MISSING if size is None else size for size in found]
+        with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+            return calls.read(heads, take, retention)
 
     def _get_channels(self, *, changes: bool) -> ThreadChannels | None:
         """Return the channels for calls on this thread, or None if the event loop must first attach or wait for the disk."""

@@ -17,7 +17,8 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.value_batches import DeletedValues
+from kvferry.kvstore.value_batches import DeletedValues, DeleteValues
+from kvferry.proto.codec.value_messages import split_delete
 from kvferry.types import Pin
 
 _READER_POLL_SECONDS = 0.01
@@ -37,7 +38,11 @@ class Deleter:
         storage = self.gate.order.storage
         if self.disk is not None or (storage is not None and storage.may_have_to_save):
             return False
-        if (evicted := self.state.last_generation.store.ask(lambda pool, _: pool.evict_values(message))) is None:
+        store = self.state.last_generation.store
+        required, keys = split_delete(message)
+        if (required and not store.count_prefix((required,))) or not (
+            evicted := store.ask(lambda pool, _: pool.evict_values(keys))
+        ):
             return False
         response, heads = evicted
         self.gate.record_unpinned_deletes(heads)
@@ -45,9 +50,12 @@ class Deleter:
         self.deletions.end(heads)
         return True
 
-    async def delete_values(self, heads: Sequence[BlockKey]) -> DeletedValues:
+    async def delete_values(self, request: DeleteValues) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""
+        heads = request.keys
         found = bytes(self.gate.probe(heads))
+        if request.if_stored and not any(found[:1]):
+            return DeletedValues(found, is_done=False)
         with suppress(OverloadedError):
             async with limit_removal():
                 await self.delete_durably(heads)

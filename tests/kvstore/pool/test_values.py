@@ -13,7 +13,7 @@ from kvferry.kvstore.eviction.lru import Lru
 from kvferry.kvstore.order.changes import FROM_PEER, ChangeLog
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.values import ValueQuery
-from kvferry.kvstore.value_batches import DEFERRED, KEPT, MAX_VALUES, MISSING, LeaseValues, ReserveValues
+from kvferry.kvstore.value_batches import DEFERRED, KEPT, MAX_VALUES, MISSING, DeleteValues, LeaseValues, ReserveValues
 from kvferry.kvstore.value_heads import HEAD_MAGIC, NEW_HEADER, Header, get_marker
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec import api, value_messages
@@ -155,7 +155,10 @@ def test_requests_are_those_that_protobuf_reads():
     heads = (b"h" * 16, b"a" * 16)
     assert decode(api.LEASE_VALUES, encode_lookup(heads)) == LeaseValues("owner", heads, "tenant", 3.5, only_sizes=True)
     assert decode(api.RESERVE_VALUES, encode_put(heads)) == ReserveValues("owner", heads, (300, 300), "tenant", 0.0, "")
-    assert decode(api.DELETE_VALUES, value_messages.write_delete(heads)) == heads
+    assert decode(api.DELETE_VALUES, value_messages.write_delete(heads)) == DeleteValues(heads)
+    conditional = value_messages.write_delete(heads, if_stored=True)
+    assert decode(api.DELETE_VALUES, conditional) == DeleteValues(heads, if_stored=True)
+    assert value_messages.split_delete(conditional) == (heads[0], value_messages.write_delete(heads))
 
 
 @needs_core

@@ -13,8 +13,10 @@ import numpy as np
 import pytest
 
 from kvferry import errors
+from kvferry.clock import SystemClock
 from kvferry.control import FindBlocks
 from kvferry.kvstore.daemon.erasing import service
+from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec import api
 from kvferry.workers import store_adapters
 from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
@@ -42,6 +44,22 @@ def test_second_put_and_unknown_buffer_follow_the_chosen_release_of_mooncake(ope
     assert [store.put(key, b"value") for key in ("once", "twice", "twice")] == [0, 0, 0]
     assert store.remove("once") == 0
     assert (store.remove("twice"), store.unregister_buffer(4096)) == codes
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+def test_remove_of_a_key_that_only_a_peer_has_succeeds_once(open_mooncake, start_sidecar, tmp_path, monkeypatch, has_disk):
+    directory = EmbeddedDirectory(SystemClock())
+    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
+    holder = open_mooncake()
+    remover = open_mooncake(start_sidecar(**({"disk_dir": tmp_path / "disk"} if has_disk else {})))
+    keys = ["first call", "later call"]
+    assert holder.put_batch([*keys, "last"], [b"value"] * 3) == 0
+    witness = open_mooncake()
+    wait_until(lambda: witness.is_exist("last") == 1)
+    for key in keys:
+        assert (remover.remove(key), remover.remove(key), remover.is_exist(key)) == (0, NOT_FOUND, 0)
+    assert remover.remove("never put") == NOT_FOUND
+    wait_until(lambda: holder.batch_is_exist(keys) == [0, 0])
 
 
 def test_stored_keys_follow_the_documented_format(open_mooncake, start_sidecar):

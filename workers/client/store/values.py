@@ -15,7 +15,7 @@ from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
-from kvferry.kvstore.value_batches import MAX_VALUES
+from kvferry.kvstore.value_batches import MAX_VALUES, DeleteValues
 from kvferry.kvstore.value_heads import ListedValues, ListValues, count_blocks
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId
@@ -280,7 +280,7 @@ async def _delete_batch(attachment: Attachment, heads: tuple[BlockKey, ...]) -> 
     """Delete values durably, and return whether the sidecar had each."""
     found: Sequence[int]
     if attachment.attached.batches_values:
-        deleted = await attachment.ask(api.DELETE_VALUES, heads)
+        deleted = await attachment.ask(api.DELETE_VALUES, DeleteValues(tuple(heads)))
         found = deleted.found
         if deleted.is_done:
             return found
