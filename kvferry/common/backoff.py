@@ -16,3 +16,20 @@ def double_delay(previous: float, first: float, limit: float) -> float:
 def compute_delay(num_failures: int, first: float, limit: float) -> float:
     """Return the delay after ``num_failures`` failures in a row, counting from 1."""
     return min(first * 2.0 ** min(num_failures - 1, _MAX_DOUBLINGS), limit)
+
+
+class Backoff:
+    """The pauses before the retries of something that may fail again soon. They start over once it has worked for ``limit``."""
+
+    def __init__(self, first: float, limit: float) -> None:
+        self._first = first
+        self._limit = limit
+        self._pause = 0.0
+        self._retried_at = 0.0
+
+    def choose_pause(self, now: float) -> float:
+        """Return the seconds to wait after a failure at the time ``now``."""
+        has_recurred = now - self._retried_at < self._limit
+        self._pause = double_delay(self._pause if has_recurred else 0.0, self._first, self._limit)
+        self._retried_at = now + self._pause
+        return self._pause

@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
@@ -56,3 +56,10 @@ def ignore_outcome(done: asyncio.Future[Any]) -> None:
     """As a done callback, keep asyncio from logging an error as never retrieved. Whoever awaits ``done`` still gets it."""
     if not done.cancelled():
         done.exception()
+
+
+async def wait_until(condition: Callable[[], object], changed: asyncio.Event) -> None:
+    """Wait until ``condition`` holds. Whoever may make it hold sets ``changed``, which this clears."""
+    while not condition():
+        changed.clear()
+        await changed.wait()

@@ -289,7 +289,7 @@ class Sidecar:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if purpose.caches_kv and isinstance(node, CachePool):
-                self._ordering.add_pool(node.state, node.gate)
+                self._ordering.add_pool(node.gate)
                 pool.loops.append(FreeMemory(node.state, self._order, node.leftovers).run)
             if memory.growth is not None:
                 memory.growth.is_attached = lambda: node.state.session_or_none is not None

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvferry.common.waiting import move_on_after
+from kvferry.common.waiting import move_on_after, wait_until
 from kvferry.keys import BlockKey
 from kvferry.types import OwnerId
 
@@ -101,12 +101,9 @@ class PendingWrites:
 
     async def wait_for(self, keys: Sequence[BlockKey]) -> None:
         """Wait briefly while the stored prefix of ``keys`` is about to grow."""
-        if not self.is_coming(keys):
-            return
-        async with move_on_after(_MAX_WAIT_SECONDS):
-            while self.is_coming(keys):
-                self._progress.clear()
-                await self._progress.wait()
+        if self.is_coming(keys):
+            async with move_on_after(_MAX_WAIT_SECONDS):
+                await wait_until(lambda: not self.is_coming(keys), self._progress)
 
     def _notify(self) -> None:
         self.changed.set()

@@ -238,6 +238,8 @@ class Store:
         with self._lock:
             starts = {owner: self._pool.held_since(owner) for owner in self._pool.owners()}
             self._void = {owner: since for owner, since in starts.items() if is_erased(self._pool.namespace_of(owner), since)}
+            for owner in self._void:
+                self._pool.void(owner)
 
     def has_void_holds(self) -> bool:
         with self._lock:

@@ -60,9 +60,6 @@ class CachePool(BasePool):
         self.disk, self.objects = self.open_tiers(self)
         self.gate.disk = self.disk
         self.deleter = Deleter(self.state, self.gate, self.disk)
-        # The sidecar checks the pools in this list for data that clients have since overwritten or deleted. Join the list last,
-        # so that a pool whose disk or object tier fails to open is not left in it.
-        self.order.pools.append(self.gate)
 
     def describe(self) -> NodeInfo:
         # Routers send gRPC requests to the ``worker`` in a directory entry. An engine that allocates its own blocks, such as

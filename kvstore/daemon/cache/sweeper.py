@@ -84,12 +84,6 @@ class Sweeper:
         """Keep the writes, restores and transfers that began before an erase from adding their blocks to the cache."""
         if (store := self._state.store_or_none) is not None and not self._state.is_engine_managed:
             store.void_holds(self._gate.is_erased_since)
-            store.ask(self._void_duplicates)
-
-    def _void_duplicates(self, pool: BlockPool, _: float) -> None:
-        for owner in pool.owners():
-            if self._gate.is_erased_since(pool.namespace_of(owner), pool.held_since(owner)):
-                pool.void(owner)
 
     @essential("the removal of deleted blocks from memory")
     async def _sweep_memory(self) -> None:

@@ -11,17 +11,19 @@ Values are reserved and committed in batches (see ``kvstore.value_batches``). On
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
-from kvferry.errors import CancelledByCallerError, ProtocolError, Stage, Where
+from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.cache.deleter import Deleter, limit_removal
 from kvferry.kvstore.daemon.cache.joint_writes import JointWrites
+from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
 from kvferry.kvstore.daemon.membership.announcer import Reporter
 from kvferry.kvstore.daemon.order.gate import Gate
@@ -58,6 +60,7 @@ class Writes:
     deleter: Deleter
     joint_writes: JointWrites
     prefetcher: Prefetcher
+    long_reads: LongReads
     disk: DiskTier | None
     objects: ObjectTier | None
     reporter: Reporter
@@ -65,7 +68,6 @@ class Writes:
     lookups: Lookups
     links: KeyLinks
     costs: CostModel
-    _waiting: set[OwnerId] = field(default_factory=set)
 
     async def reserve(self, request: Acquire) -> Acquired:
         self.state.require_allocator(engine=False)
@@ -131,10 +133,6 @@ class Writes:
             self.gate.stamp_put(request.keys[0], request.blocks[0])
         self.costs.computed(request.owner, len(request.blocks), self.state.clock.now())
 
-    def cancel(self, owner: OwnerId) -> None:
-        """Keep a waiting call of ``owner`` from taking blocks, because its release has arrived already."""
-        self._waiting.discard(owner)
-
     def try_reserve_values(self, request: ReserveValues, respond: Callable[[HeldValues], None]) -> bool:
         """Do :meth:`reserve_values` and respond, unless prefetches may be in the way."""
         if is_idle := self.prefetcher.is_idle:
@@ -143,8 +141,9 @@ class Writes:
 
     async def reserve_values(self, request: ReserveValues) -> HeldValues:
         sizes, num_blocks = self._plan(request)
-        if num_blocks:
-            await self._make_room(request.owner, num_blocks)
+        if num_blocks:  # If the client releases the owner during this wait, the call is cancelled and takes no blocks.
+            await self.long_reads.serve(request.owner, partial(self.prefetcher.make_room, (), num_blocks))
+            self.members.require_store(request.owner)
         return self._allocate(request, sizes, num_blocks)
 
     def try_commit_values(self, request: CommitValues, respond: Callable[[_Keys], None]) -> bool:
@@ -217,17 +216,6 @@ class Writes:
         is_sealed = self.state.generation.store.seal_chains(owner, dict(values.values()))
         self.pending_writes.note_sealed()
         return is_sealed and self.gate.stamp_puts(tuple(values))
-
-    async def _make_room(self, owner: OwnerId, num_blocks: int) -> None:
-        """Abort prefetches that are in the way. Raises CancelledByCallerError if the client releases ``owner`` meanwhile."""
-        self._waiting.add(owner)
-        try:
-            await self.prefetcher.make_room((), num_blocks)
-            if owner not in self._waiting:
-                raise CancelledByCallerError(f"{owner} was cancelled")
-            self.members.require_store(owner)
-        finally:
-            self._waiting.discard(owner)
 
     def _read_written(self, request: CommitValues) -> dict[BlockKey, tuple[int, _Keys]]:
         store = self.members.require_store(request.owner)

@@ -10,7 +10,6 @@ import logging
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from itertools import starmap
 from pathlib import Path
 from typing import TypeVar
 
@@ -24,11 +23,10 @@ from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange
-from kvferry.kvstore.daemon.order.gate import Gate, GatedDisk
+from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
-from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
@@ -76,12 +74,14 @@ class OrderService:
     def __post_init__(self) -> None:
         self._name = self.address.node
         self.storage = self.order.storage = Storage(self.order, self.socket_dir, self.disk_dir)
-        self.exchange = self.order.exchange = Exchange(self.order, self.storage, self.directory, self.channels, self.address)
-        self._pools: list[tuple[PoolState, Gate]] = []
+        self.exchange = Exchange(self.order, self.storage, self.directory, self.channels, self.address)
+        self._gates: list[Gate] = []
         self._removals: dict[str, asyncio.Task[tuple[RemovedValues, Callable[[], None]]]] = {}
 
-    def add_pool(self, state: PoolState, gate: Gate) -> None:
-        self._pools.append((state, gate))
+    def add_pool(self, gate: Gate) -> None:
+        self._gates.append(gate)
+        gate.gates = self._gates
+        gate.exchange = self.exchange
         if gate.disk is not None:
             self.storage.adopt(gate.disk.directories)
 
@@ -153,7 +153,7 @@ class OrderService:
         swept_version = -1
         version = order.floors.version
         async with move_on_after(_FLUSH_SECONDS / 2):
-            while any(starmap(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
+            while any(map(_is_disk_behind, self._gates)):  # noqa: ASYNC110 - each pool has its own sweeper
                 await asyncio.sleep(_POLL_SECONDS)
             if await wait_for_tier(order, "disk", order.floors):
                 swept_version = version
@@ -177,12 +177,12 @@ class OrderService:
     async def _remove_values(self, request: RemoveValues) -> tuple[RemovedValues, Callable[[], None]]:
         """Return the result of a removal, and a function that evicts its last values from memory. The floor hides them."""
         await self.exchange.wait_until_current(for_values=True)
-        pools = [(state, gate) for state, gate in self._pools if (store := state.store_or_none) and store.has_only_values]
-        found = await _gather([_list_values(state, gate.disk, request.marker) for state, gate in pools])
+        gates = [gate for gate in self._gates if (store := gate.state.store_or_none) and store.has_only_values]
+        found = await _gather([_list_values(gate, request.marker) for gate in gates])
         scope = Scope(marker=request.marker)
         floor, listing_error = await self._issue(scope, request.kept)
         unsaved = await self.storage.save_removal(floor)
-        failures = await _gather([_remove_dead(*pool, heads, scope) for pool, heads in zip(pools, found, strict=True)])
+        failures = await _gather([_remove_dead(gate, heads, scope) for gate, heads in zip(gates, found, strict=True)])
         problems = [f"the removal may not outlast a power failure ({unsaved})"] if unsaved else []
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
@@ -190,7 +190,7 @@ class OrderService:
         num_removed = count() if sum(map(len, found)) <= _DISK_BATCH_BYTES else await in_own_thread(count)
 
         def finish() -> None:
-            for (_, gate), heads in zip(pools, found, strict=True):
+            for gate, heads in zip(gates, found, strict=True):
                 _discard_removed(gate, split_keys(heads[-_SLICE_BYTES:]), scope)
 
         return RemovedValues(num_removed, tuple(problems)), finish
@@ -233,36 +233,36 @@ def _may_have_values(peer: Peer) -> bool:
     )
 
 
-def _is_disk_behind(state: PoolState, gate: Gate) -> bool:
+def _is_disk_behind(gate: Gate) -> bool:
     """Return whether a healthy disk tier has yet to drop the values that recent puts and deletes have made stale.
 
     The sidecar logs puts and deletes in ring buffers, which the disk tier processes in the background. If an entry is overwritten
     before that, the sidecar can no longer tell which values on disk are stale.
     """
-    store = state.store_or_none
+    store = gate.state.store_or_none
     if store is None or store.layout.order != CROSS_LAYER or gate.disk is None or not gate.disk.is_whole:
         return False
     return gate.update_disk_gaps(store).applied < gate.order.last_recorded
 
 
-async def _list_values(state: PoolState, disk: GatedDisk | None, marker: bytes) -> bytearray:
+async def _list_values(gate: Gate, marker: bytes) -> bytearray:
     """Return the concatenated keys of the key-value entries that one tenant has stored in a pool.
 
     This searches the pool's memory, and its disk tier if that is in service. ``marker`` is the tenant's tag, which each of those
     keys contains.
     """
-    if disk is not None:
+    if (disk := gate.disk) is not None:
         async with move_on_after(_OPEN_SECONDS):
             await disk.find_format_dirs()
     heads = bytearray()
-    if (store := state.store_or_none) is not None:
+    if (store := gate.state.store_or_none) is not None:
         catalog = Catalog(store.allocator, disk.index() if disk else None)
         async for batch in catalog.scan_heads(marker):
             heads += b"".join(batch)
     return heads
 
 
-async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Scope) -> str:
+async def _remove_dead(gate: Gate, heads: bytearray, scope: Scope) -> str:
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
@@ -271,7 +271,7 @@ async def _remove_dead(state: PoolState, gate: Gate, heads: bytearray, scope: Sc
     disk = gate.disk
     async for keys in pace_slices(heads if disk else heads[:-_SLICE_BYTES], _SLICE_BYTES):
         _discard_removed(gate, split_keys(keys), scope)
-    store = state.store_or_none
+    store = gate.state.store_or_none
     if disk is None or store is None:
         return ""
 

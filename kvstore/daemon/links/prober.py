@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 
 import grpc.aio
@@ -62,6 +62,7 @@ class _Inbound:
     cleanup: contextlib.ExitStack
 
 
+@dataclass(eq=False)
 class Prober:
     """Sends and receives probes, the test transfers that measure the link between two sidecars.
 
@@ -69,26 +70,20 @@ class Prober:
     ``refusals`` are those of the sidecar's first pool.
     """
 
-    def __init__(
-        self,
-        config: DaemonConfig,
-        data_port: DataPort,
-        fabric: FabricMonitor,
-        list_ports: Callable[[], Sequence[Port]],
-        *,
-        address: NodeAddress,
-        endpoint: DataEndpoint,
-        refusals: Refusals,
-        stalls: StallWatch,
-    ) -> None:
+    config: DaemonConfig
+    data_port: DataPort
+    fabric: FabricMonitor
+    list_ports: Callable[[], Sequence[Port]]
+    _: KW_ONLY
+    address: NodeAddress
+    endpoint: DataEndpoint
+    refusals: Refusals
+    stalls: StallWatch
+
+    def __post_init__(self) -> None:
         self.meter = StarvationMeter()
         self.pairings = Pairings()
-        self._config = config
-        self._open_scratch = partial(Scratch, address, endpoint, refusals=refusals)
-        self._stalls = stalls
-        self._data_port = data_port
-        self._fabric = fabric
-        self._list_ports = list_ports
+        self._open_scratch = partial(Scratch, self.address, self.endpoint, refusals=self.refusals)
         self._threads = OwnThreads()
         self._allocation: asyncio.Future[Scratch] | None = None
         self._turn = asyncio.Lock()
@@ -125,7 +120,7 @@ class Prober:
                 # A failed shared-memory probe is not reported, because pods on one host usually cannot share memory.
                 elif path is not Path.SHM or not probe.error:
                     yield probe
-                max_rate = self._config.max_send_rate
+                max_rate = self.config.max_send_rate
                 await asyncio.sleep(max(_PAUSE_SECONDS, nbytes / max_rate if max_rate else 0))
             for probe in self.pairings.select_faults(order.peer, unpaired, time.monotonic()):
                 yield probe
@@ -178,17 +173,17 @@ class Prober:
 
     async def _get_scratch(self) -> Scratch:
         if self._allocation is None or (self._allocation.done() and self._allocation.exception()):
-            self._allocation = in_own_thread(partial(self._create_scratch, self._list_ports()))
+            self._allocation = in_own_thread(partial(self._create_scratch, self.list_ports()))
         scratch = await asyncio.shield(self._allocation)
-        self._data_port.services[scratch.identity.address.node] = partial(self._serve, scratch)
+        self.data_port.services[scratch.identity.address.node] = partial(self._serve, scratch)
         return scratch
 
     def _create_scratch(self, ports: Sequence[Port]) -> Scratch:
         scratch = self._open_scratch(ports)
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(scratch.close)
-            if Path.RDMA in self._config.path.paths:
-                WATCHER.follow(scratch.regions.adapters, self._config.rdma)
+            if Path.RDMA in self.config.path.paths:
+                WATCHER.follow(scratch.regions.adapters, self.config.rdma)
             cleanup.pop_all()
         return scratch
 
@@ -214,15 +209,15 @@ class Prober:
         return await request()
 
     def _list_routes(self, scratch: Scratch, peer: ProbeGrant, order: ProbeOrder) -> list[tuple[Path, list[str]]]:
-        ports = [str(port) for port in self._list_ports() if _select_port(scratch, str(port))]
+        ports = [str(port) for port in self.list_ports() if _select_port(scratch, str(port))]
         ports += [rail for rail in map(str, scratch.regions.adapters.ports) if self.pairings.get_peer_port(order.peer, rail)]
         peer_ports = None if peer.has_rdma and not peer.ports else peer.ports
         rails = {
             Path.SHM: [""] if peer.endpoint.host == scratch.endpoint.host else [],
             Path.RDMA: self.pairings.list_rails(order.peer, ports, peer_ports, time.monotonic()),
-            Path.TCP: list(name_list(self._config.data_from)) or [""],
+            Path.TCP: list(name_list(self.config.data_from)) or [""],
         }
-        return [(path, [rail for rail in rails[path] if order.rail in ("", rail)]) for path in self._config.path.paths]
+        return [(path, [rail for rail in rails[path] if order.rail in ("", rail)]) for path in self.config.path.paths]
 
     async def _probe_rail(
         self, scratch: Scratch, peer: str, channel: grpc.aio.Channel, grant: ProbeGrant, route: tuple[Path, str]
@@ -250,7 +245,7 @@ class Prober:
         elif path is Path.RDMA:
             result.peer_rail = self.pairings.get_peer_port(peer, rail) or ""
         elif path is Path.TCP and result.error:
-            self._stalls.suspect(grant.endpoint.tcp)
+            self.stalls.suspect(grant.endpoint.tcp)
         closing = CloseProbe(grant.window, path.value, result.peer_rail, result.bytes)
         remote = await rpc.call(channel, links.CLOSE_PROBE, closing, _RPC_SECONDS, peer)
         # A probe that failed because its port is down is a real fault, even if the host was also short of CPU.
@@ -277,7 +272,7 @@ class Prober:
     def _read_counters(self, path: str, port: str) -> Counter[str]:
         if path == Path.TCP.value:
             return +Counter({Signal.CARRIER_CHANGES.value: self._carriers.count_changes(port, time.monotonic())})
-        deltas = self._fabric.get_deltas(RECENT_SECONDS, port=port) if port else {}
+        deltas = self.fabric.get_deltas(RECENT_SECONDS, port=port) if port else {}
         return Counter({signal.value: count for signal, count in deltas.items() if signal is not Signal.THROTTLED_MICROSECONDS})
 
 

@@ -19,6 +19,7 @@ from typing import Protocol
 from kvferry.errors import InvalidRequestError, OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.store import Store
+from kvferry.kvstore.daemon.order.exchange import Exchange
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.index import DiskIndex
@@ -85,13 +86,17 @@ class Gate:
     Attributes:
         origin: The ID that marks this pool's entries in the logs of puts and deletes, which all of a sidecar's pools share.
         disk: The pool's disk tier. The pool sets it after opening that tier, which needs this gate.
+        exchange: Shares ``order`` with peers. It is None outside a sidecar.
+        gates: The gates of all of the sidecar's pools that cache blocks.
     """
 
     def __init__(self, state: PoolState, order: Order) -> None:
         self.order = order
         self.origin = next(order.origins)
         self.disk: GatedDisk | None = None
-        self._state = state
+        self.exchange: Exchange | None = None
+        self.gates = [self]
+        self.state = state
         self._named_store: Store | None = None
         self._format_name = ""
 
@@ -103,13 +108,13 @@ class Gate:
         files.
         """
         disk = self.disk
-        is_open = disk is not None and disk.is_whole and self._named_store is self._state.store_or_none
+        is_open = disk is not None and disk.is_whole and self._named_store is self.state.store_or_none
         return self._format_name if is_open else ""
 
     @property
     def is_catching_up(self) -> bool:
         """Whether the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
-        return self.order.exchange is not None and self.order.exchange.was_frozen
+        return self.exchange is not None and self.exchange.was_frozen
 
     def may_have(self, head: BlockKey) -> bool:
         """Return whether an entry that a client stored with ``put_value`` may be on this pool's disk, now or later.
@@ -118,7 +123,7 @@ class Gate:
         result is False for a pool without a disk.
         """
         disk = self.disk
-        store = self._state.store_or_none
+        store = self.state.store_or_none
         if disk is None or store is None:
             return False
         return disk.may_have(head) or store.count_prefix((head,)) > 0
@@ -126,12 +131,12 @@ class Gate:
     def probe(self, keys: Sequence[BlockKey]) -> list[bool]:
         """Return whether each block is in memory or on an open disk."""
         disk = (self.disk.index() if self.disk else None) or ()
-        found = self._state.last_generation.store.find(keys)
+        found = self.state.last_generation.store.find(keys)
         return [block is not None or key in disk for key, block in zip(keys, found, strict=True)]
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Do :meth:`stamp_puts` for one value, unless the pool has not cached its first block, ``block``."""
-        return self._state.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))
+        return self.state.generation.store.find((head,)) == (block,) and self.stamp_puts((head,))
 
     def stamp_puts(self, heads: Sequence[BlockKey]) -> bool:
         """Timestamp values that a client has just stored, which makes each the latest version of its key.
@@ -139,7 +144,7 @@ class Gate:
         Return whether the caller must wait for their records to reach a disk (:meth:`save_put`) before it acknowledges the puts.
         """
         order = self.order
-        store = self._state.generation.store
+        store = self.state.generation.store
         has_disk = self.disk is not None
         must_save = False
         stamps = {}
@@ -154,7 +159,7 @@ class Gate:
                 changes.append((version.alias, stamp))
             if has_disk:
                 must_save |= self._must_save(head, version, stamp)
-        write_stamps(self._state.last_generation.arena, store.layout, stamps)
+        write_stamps(self.state.last_generation.arena, store.layout, stamps)
         order.record(order.puts, changes, self.origin)
         return must_save
 
@@ -201,14 +206,14 @@ class Gate:
             return True
         if self.is_dead(key) or may_be_outdated(version, order.puts.missed, order.deletes.missed):
             return False
-        return not may_be_outdated(version, *self.update_disk_gaps(self._state.last_generation.store).fleet)
+        return not may_be_outdated(version, *self.update_disk_gaps(self.state.last_generation.store).fleet)
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Record that a client has deleted the byte strings with the keys ``heads``, so that all sidecars learn of it.
 
         Those with a hard pin, which forbids eviction, are skipped and stay valid. The caller waits for them to be unpinned.
         """
-        stored = self._state.last_generation.store.ask(lambda pool, _: pool.stored())
+        stored = self.state.last_generation.store.ask(lambda pool, _: pool.stored())
         self.record_unpinned_deletes(head for head in heads if (block := stored.get(head)) is None or block.pin is not Pin.HARD)
 
     def record_unpinned_deletes(self, heads: Iterable[BlockKey]) -> None:
@@ -223,10 +228,10 @@ class Gate:
 
         ``key`` is the key of the value's first block. Return None if that block is not in memory or does not start a value.
         """
-        store = self._state.last_generation.store
+        store = self.state.last_generation.store
         if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
             return None
-        return read_version(self._state.last_generation.arena, store.layout, block)
+        return read_version(self.state.last_generation.arena, store.layout, block)
 
     def find_unnamed_tenant(self, key: BlockKey) -> int:
         """Return the ID of a block's tenant if only the disk knows it, or else NO_TENANT.
@@ -235,7 +240,7 @@ class Gate:
         """
         disk = self.disk
         index = disk.index() if disk is not None else None
-        if index is None or (block := self._state.last_generation.store.peek(key)) is None or block.namespace:
+        if index is None or (block := self.state.last_generation.store.peek(key)) is None or block.namespace:
             return NO_TENANT
         record = index.get(key)
         return record.tenant if record else NO_TENANT
@@ -249,27 +254,27 @@ class Gate:
         if self.find_unnamed_tenant(first):
             why = "no request has used it since it was restored, so an erase of its tenant would miss the copy"
             raise InvalidRequestError("the prefix cannot be copied yet", why=why, hint="Send a request with this prefix first.")
-        block = self._state.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
+        block = self.state.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
 
     def is_dead(self, key: BlockKey, namespace: Namespace = NO_NAMESPACE) -> bool:
         """Return whether memory holds a stale block under ``key``: its data has been overwritten, deleted or erased."""
         order = self.order
-        if order.is_empty or (store := self._state.store_or_none) is None:
+        if order.is_empty or (store := self.state.store_or_none) is None:
             return False
         return self._is_stale(store, key, self.read_version(key), namespace)
 
     def select_dead(self, keys: Sequence[BlockKey]) -> list[BlockKey]:
         """Return those of ``keys`` for which :meth:`is_dead` holds."""
-        if self.order.is_empty or (store := self._state.store_or_none) is None:
+        if self.order.is_empty or (store := self.state.store_or_none) is None:
             return []
         return [key for key, _, _, is_stale, _ in self._check_each(store, keys, NO_NAMESPACE) if is_stale]
 
     def select_removed(self, heads: Sequence[BlockKey], scope: Scope) -> list[BlockKey]:
         """Return those of ``heads`` that the floor of ``scope`` has made stale. For a marker, that takes no step for each."""
         floor = self.order.floors.get(scope)
-        generation = self._state.generation_or_none
+        generation = self.state.generation_or_none
         is_by_stamp = bool(scope.marker) and scope not in self.order.erased_at
         if floor is None or floor.kept or not is_by_stamp or generation is None or not generation.store.has_only_values:
             return self.select_dead(heads)
@@ -282,10 +287,10 @@ class Gate:
 
         Stale values are deferred, like those in ``skipped``. Raises ProtocolError if a head is another kind of block.
         """
-        store = self._state.last_generation.store
+        store = self.state.last_generation.store
         min_stamp = self.find_safe_stamp(store.weights, namespace, sample_markers(heads))
         logs = self.order.list_used_logs()
-        memory = self._state.last_generation.arena.data
+        memory = self.state.last_generation.arena.data
         while True:
             found = store.find_values(ValueQuery(heads, memory, store.block_bytes, max_blocks, min_stamp, logs, skipped))
             stale = [head for head in found.suspects if self._is_stale(store, head, self.read_version(head), namespace)]
@@ -302,7 +307,7 @@ class Gate:
         if not keys or not self.is_dead(keys[0], namespace):
             return True
         self.discard_first(keys[0], len(keys))
-        return not self._state.last_generation.store.count_prefix(keys[:1])
+        return not self.state.last_generation.store.count_prefix(keys[:1])
 
     def discard_first(self, key: BlockKey, num_wanted: int = 0) -> None:
         """Evict the dead first block of a value or prefix, of which a request wants ``num_wanted`` blocks.
@@ -319,18 +324,18 @@ class Gate:
 
         A block stays while any descendant awaits its turn, so that it keeps hiding them.
         """
-        deepest = self._state.last_generation.store.ask(lambda pool, _: pool.list_deepest(keys, max_blocks))
+        deepest = self.state.last_generation.store.ask(lambda pool, _: pool.list_deepest(keys, max_blocks))
         return self.discard_all(deepest)
 
     def discard_all(self, keys: Collection[BlockKey]) -> int:
         """Evict deleted or erased blocks and their descendants, even if pinned, unless they are in use. Return the count."""
-        store = self._state.last_generation.store
+        store = self.state.last_generation.store
         store.ask(lambda pool, _: pool.unpin(keys) if pool.pinned else 0)
         return store.evict(keys)
 
     def is_erased_since(self, namespace: Namespace, since: float) -> bool:
         """Return whether a namespace was erased after the monotonic time ``since``."""
-        floors = self.order.floors.select(self._state.last_generation.store.weights, hash_tenant(namespace))
+        floors = self.order.floors.select(self.state.last_generation.store.weights, hash_tenant(namespace))
         return any(since <= self.order.erased_at[floor.scope] for floor in floors)
 
     async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
@@ -339,10 +344,10 @@ class Gate:
         Raises PeerUnavailableError if it failed and data of the tenant ``namespace`` has been erased, because the peer could then
         send erased blocks.
         """
-        exchange = self.order.exchange
+        exchange = self.exchange
         if exchange is None or await exchange.prepare_source(source):
             return True
-        weights = self._state.last_generation.store.weights
+        weights = self.state.last_generation.store.weights
         for floor in self.order.floors:
             # If the blocks' tenant (namespace) is unknown, assume that an erase of any tenant covers them. Sidecars of earlier
             # releases do not send the tenant when they migrate or replicate blocks.
@@ -362,19 +367,19 @@ class Gate:
         An older local version is evicted. Any other differing local version is kept, and then only the first key is returned.
         That transfers nothing, because the pool already has that block.
         """
-        store = self._state.generation.store
+        store = self.state.generation.store
         if not keys:
             return keys
         head = keys[0]
         self.order.note_put(head, stamp)
-        may_be_value = self._state.worker.role is Role.STORE and store.layout.order == CROSS_LAYER
+        may_be_value = self.state.worker.role is Role.STORE and store.layout.order == CROSS_LAYER
         if may_be_value and self.disk is not None and not store.count_prefix((head,)) and self.disk.may_have(head):
             await self.disk.bring((head,), 0, namespace)
         if not self.clear(keys, namespace):
             return keys[:1]
         block = store.find((head,))[0]
         header = (
-            read_header(self._state.last_generation.arena, store.layout, block) if may_be_value and block is not None else None
+            read_header(self.state.last_generation.arena, store.layout, block) if may_be_value and block is not None else None
         )
         if header is None or header.list_keys(head, store.layout.block_bytes)[: len(keys)] == tuple(keys):
             return keys
@@ -386,7 +391,7 @@ class Gate:
         A value is a byte string that a client has stored and may since have replaced or deleted. ``heads`` are the keys of their
         first blocks.
         """
-        store = self._state.last_generation.store
+        store = self.state.last_generation.store
         for key, block, version, is_stale, changed_at in self._check_each(store, heads, namespace):
             if version is None:
                 continue
@@ -402,12 +407,12 @@ class Gate:
                 # The peer's copy of this key-value entry does not say when a client wrote it, so mark that time as unknown.
                 # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
                 # than it is.
-                write_stamp(self._state.last_generation.arena, store.layout, block, UNKNOWN_STAMP)
+                write_stamp(self.state.last_generation.arena, store.layout, block, UNKNOWN_STAMP)
 
     def _read_versions(self, store: Store, heads: Sequence[BlockKey]) -> Iterable[tuple[BlockKey, BlockId, Version | None]]:
         """Return each of ``heads`` that is in memory, with its block and its version."""
         blocks = {head: block for head, block in zip(heads, store.find(heads), strict=True) if block is not None}
-        versions = read_versions(self._state.last_generation.arena, store.layout, list(blocks.values()))
+        versions = read_versions(self.state.last_generation.arena, store.layout, list(blocks.values()))
         return zip(blocks, blocks.values(), versions, strict=True)
 
     def _check_each(
@@ -478,10 +483,15 @@ class Gate:
 
         The log itself cannot tell whether an old version exists, because it keeps only recent writes.
         """
-        for pool in self.order.pools:
-            if pool is not self and any(map(pool.may_have, keys)):
+        for gate in self.gates:
+            if gate is not self and any(map(gate.may_have, keys)):
                 return True
-        return self.order.may_have_closed_copy()
+        # Closed files can hold a version that the log does not know only once the log has begun to overwrite its oldest entries.
+        puts = self.order.puts
+        if not puts.horizon:
+            return False
+        open_formats = {gate.open_format for gate in self.gates}
+        return any(name not in open_formats and gaps.applied >= puts.own_horizon for name, gaps in self.order.disk_gaps.items())
 
     def _is_replaced(self, store: Store, head: BlockKey, version: Version) -> bool:
         order = self.order

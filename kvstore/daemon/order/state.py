@@ -23,7 +23,6 @@ from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.kvstore.order.watermarks import Watermark, Watermarks
-from kvferry.node import NodeInfo
 
 audit = logging.getLogger("kvferry.audit")
 
@@ -46,29 +45,6 @@ class OrderStorage(Protocol):
     async def reopen(self, directories: Sequence[Path]) -> None: ...
     def hurry(self) -> None: ...
     async def save(self) -> str: ...
-
-
-class OrderExchange(Protocol):
-    """The interface through which a sidecar catches up on the puts, deletes and erases made on other sidecars.
-
-    See its implementation, ``exchange.Exchange``, for what each method does.
-    """
-
-    @property
-    def was_frozen(self) -> bool: ...
-    async def wait_until_current(self, *, for_values: bool) -> None: ...
-    async def prepare_source(self, info: NodeInfo) -> bool: ...
-
-
-class OrderedPool(Protocol):
-    """Lets the sidecar ask a pool whether its disk may still hold data that a client has overwritten or deleted.
-
-    See the implementation, ``gate.Gate``, for the meaning of each member.
-    """
-
-    @property
-    def open_format(self) -> str: ...
-    def may_have(self, head: BlockKey) -> bool: ...
 
 
 class Order:
@@ -99,7 +75,6 @@ class Order:
         on_floor: Callbacks that run after an erase has been recorded.
         reporters: One callback for each storage tier, which returns that tier's progress with a given erase.
         storage: Saves this state to files. It is None outside a sidecar.
-        exchange: Shares this state with peers. It is None outside a sidecar.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -121,11 +96,9 @@ class Order:
         self.disk_gaps: dict[str, DiskGaps] = {}
         self.issued_by: dict[Scope, float] = {}
         self.erased_at: dict[Scope, float] = {}
-        self.pools: list[OrderedPool] = []
         self.on_floor: list[Callable[[], None]] = []
         self.reporters: list[Callable[[Floor], TierErasure]] = []
         self.storage: OrderStorage | None = None
-        self.exchange: OrderExchange | None = None
         self.origins = count(FROM_EARLIER_RUN + 1)
         self._watchers: list[asyncio.Event] = []
         self._watermark_reasons: tuple[int, ...] = ()
@@ -201,17 +174,6 @@ class Order:
             log.append(head, stamp, FROM_PEER)
             self.log_id = self.log_id or self.clock.stamp()
             self.notify()
-
-    def may_have_closed_copy(self) -> bool:
-        """Return whether disk files that no pool has open may hold client data that the sidecar no longer knows about.
-
-        A client's put could then leave an older version of the same key in those files. The sidecar remembers puts in a log of
-        fixed size, so this is possible only once that log has begun to overwrite its oldest entries.
-        """
-        if not self.puts.horizon:
-            return False
-        open_formats = {pool.open_format for pool in self.pools}
-        return any(name not in open_formats and gaps.applied >= self.puts.own_horizon for name, gaps in self.disk_gaps.items())
 
     def note_horizons(self, log_id: int, horizons: Sequence[int], own_horizons: Sequence[int]) -> None:
         """Detect from a peer's message whether this sidecar has permanently missed puts or deletes, and record that.

@@ -22,7 +22,7 @@ from pathlib import Path
 from kvferry.common import logs
 from kvferry.common.pacing import pace
 from kvferry.common.supervisor import essential
-from kvferry.common.waiting import move_on_after, wait_for_event
+from kvferry.common.waiting import move_on_after, wait_for_event, wait_until
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.disk.closed_formats import redate_records
@@ -248,9 +248,7 @@ class Storage:
         while not condition():
             num_pieces = self._num_pieces
             async with move_on_after(seconds):
-                while not condition():
-                    self._progress.clear()
-                    await self._progress.wait()
+                await wait_until(condition, self._progress)
             if self._num_pieces == num_pieces and not self._merging.locked():
                 return
 

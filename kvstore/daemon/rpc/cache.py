@@ -121,7 +121,7 @@ class CacheServices:
         self.keeper = Keeper(node.disk, state=node.state) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.state.store_or_none
         self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
-        self._writes = writes = Writes(
+        writes = Writes(
             state=node.state,
             holds=node.holds,
             members=self.members,
@@ -129,6 +129,7 @@ class CacheServices:
             deleter=node.deleter,
             joint_writes=self._joint_writes,
             prefetcher=self._prefetcher,
+            long_reads=self._long_reads,
             disk=node.disk,
             objects=node.objects,
             reporter=self.reporter,
@@ -200,7 +201,6 @@ class CacheServices:
             self.keeper.retain(owner)
         self._long_reads.cancel(owner)
         self._restorer.cancel(owner)
-        self._writes.cancel(owner)
         self._joint_writes.forget(owner)
         self._node.pending_writes.end(owner)
         self._node.costs.forget(owner)

@@ -148,7 +148,7 @@ class PoolServices:
         return Empty()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
-        if isinstance(self._node, CachePool) and not worker.gives_blocks and (exchange := self._node.order.exchange):
+        if isinstance(self._node, CachePool) and not worker.gives_blocks and (exchange := self._node.gate.exchange):
             await exchange.wait_until_current(for_values=worker.role is Role.STORE and not worker.pool_order)
         if self._is_stopping:
             raise self._make_stopping_error()

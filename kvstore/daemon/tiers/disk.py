@@ -14,12 +14,13 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 from types import MappingProxyType
 from typing import TypeVar
 
 from kvferry.common import logs
-from kvferry.common.backoff import double_delay
+from kvferry.common.backoff import Backoff
 from kvferry.common.pacing import pace
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import ignore_outcome, wait_for_event
@@ -113,7 +114,6 @@ class DiskTier:
         self._write = write
         self._num_threads = min(THREADS * len(self.directories), _MAX_THREADS)
         self._threads = DiskThreads(self._num_threads)
-        self._store: Store | None = None
         self._files: StripedFiles | None = None
         self._blocks: DiskBlocks | None = None
         # The disk cache while its index is still being loaded, or None at other times. Its blocks can already be read back into
@@ -130,7 +130,7 @@ class DiskTier:
         self._opening_since: float | None = None
         self._is_flushing = False
         self._is_idle = asyncio.Event()
-        self._numbers = 0
+        self._numbers = count(1)
         self._has_timed_out = False  # Set if a restore has timed out and the disk has not responded since.
         self._is_disabled = False
         # Why the disk tier has failed, or "". After the files are reopened, it is cleared only once a write has succeeded or no
@@ -164,7 +164,7 @@ class DiskTier:
         Return None if the pool has no block store, as before the first engine worker has attached.
         """
         store = self._state.store_or_none
-        return store if self._blocks is None or self._is_disabled or store is not self._store else self._blocks.stored
+        return store if self._blocks is None or self._is_disabled or store is not self._blocks.store else self._blocks.stored
 
     def index(self) -> DiskIndex | None:
         """Return the index of the blocks on disk, or None if no engine worker has attached yet or the disk has failed."""
@@ -212,7 +212,7 @@ class DiskTier:
                 self._kept[key] = level
             else:
                 self._kept.pop(key, None)
-            if self._blocks is not None and self._store is store:
+            if self._blocks is not None and self._blocks.store is store:
                 self._blocks.keep(key, level)
 
     async def delete(self, keys: Collection[BlockKey]) -> int | None:
@@ -265,8 +265,8 @@ class DiskTier:
 
     def can_restore_soon(self, key: BlockKey) -> bool:
         """Return whether the block ``key`` is on a responsive disk, or might be because the disk's index is still loading."""
-        if (index := self.index()) is not None and self._store is self._state.store_or_none:
-            return key in index and not self._is_stalled
+        if self._blocks is not None and not self._is_disabled and self._blocks.store is self._state.store_or_none:
+            return key in self._blocks.index and not self._is_stalled
         if (loading := self._loading) and loading.store is self._state.store_or_none and loading.state is IndexState.LINKING:
             return key in loading.index and not self._is_stalled
         return not self._failure and not self._drives.is_only_drive_hung and self._measure_opening() < _MAX_OPEN_SECONDS
@@ -285,9 +285,8 @@ class DiskTier:
 
         Return how many of its leading blocks are in memory afterwards.
         """
-        self._numbers += 1
         store = self._state.generation.store
-        owner = OwnerId(f"disk-{self._numbers}/restoring")
+        owner = OwnerId(f"disk-{next(self._numbers)}/restoring")
         try:
             return await self.bring_for(owner, keys, stored, ignore_progress, namespace)
         finally:
@@ -305,8 +304,7 @@ class DiskTier:
             stored: The number of leading blocks that are already in memory.
             came: A progress callback, called at the start and after each batch of blocks.
         """
-        is_open = self._store is self._state.store_or_none
-        is_absent = is_open and self._blocks and keys[stored] not in self._blocks.index
+        is_absent = self._blocks and self._blocks.store is self._state.store_or_none and keys[stored] not in self._blocks.index
         if (self._is_disabled and self._loading is None) or self._is_stalled or is_absent:
             return stored
         is_final = True
@@ -359,10 +357,8 @@ class DiskTier:
 
     @restarting("the disk tier")
     async def _keep_serving(self) -> None:
-        loop = asyncio.get_running_loop()
-        pause = 0.0
+        backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
         while True:
-            started = loop.time()
             try:
                 while True:
                     await self._serve(await self._open_current())
@@ -380,9 +376,7 @@ class DiskTier:
                 self._is_disabled = True
                 self._queue.drop_all()
             self._is_idle.set()
-            has_recurred = loop.time() - started < _MAX_RETRY_SECONDS
-            pause = double_delay(pause if has_recurred else 0, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-            await asyncio.sleep(pause)
+            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time()))
 
     async def close(self) -> None:
         """Wait for pending I/O and close the files. Call this after :meth:`run` has ended.
@@ -410,7 +404,7 @@ class DiskTier:
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
-            floors = DiskFloors(self._state, self._gate, blocks.store, self._eraser)
+            floors = DiskFloors(self._gate, blocks.store, self._eraser)
             sweep = OpenSweep(blocks, floors, self._files, self._drives.by_directory, self._threads, cutoffs)
             self._eraser.record(await sweep.run())
             return 0
@@ -496,7 +490,7 @@ class DiskTier:
         disk error, the others are cancelled and the error is raised.
         """
         try:
-            while (store := self._state.store_or_none) in (None, self._store):
+            while (store := self._state.store_or_none) in (None, blocks.store):
                 self._begin_round()
                 in_service = self._drives.usable if self._files is None else self._files.directories
                 self._drives.require_responsive(in_service)
@@ -533,7 +527,6 @@ class DiskTier:
         Files that are already open are opened and indexed again, because a disk failure may have lost writes.
         """
         self._blocks = None
-        self._store = None
         while True:
             if (store := self._state.store_or_none) is None or self._state.is_engine_managed:
                 self._queue.drop_all()
@@ -552,7 +545,6 @@ class DiskTier:
                 await self._load(files, blocks)
             if store is self._state.store_or_none and blocks.state is IndexState.OPEN:
                 self._blocks = blocks
-                self._store = store
                 self._is_disabled = False
                 self._opening_since = None
                 self._get_roots().follow(files, blocks)
@@ -602,7 +594,7 @@ class DiskTier:
         def has_arena() -> bool:
             return self._state.store_or_none is store
 
-        floors = DiskFloors(self._state, self._gate, store, self._eraser)
+        floors = DiskFloors(self._gate, store, self._eraser)
         blocks = DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads, floors)
         return files, blocks
 

@@ -25,6 +25,7 @@ from itertools import takewhile
 
 from kvferry.common import logs
 from kvferry.common.pacing import pace
+from kvferry.common.waiting import wait_until
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
@@ -350,9 +351,7 @@ class DiskBlocks:
     async def pause_writes(self) -> AsyncIterator[None]:
         """Wait for the disk writes in flight to finish, and start no new ones until this context exits."""
         async with self._placing:
-            while self.index.is_writing:
-                self._slot_unlocked.clear()
-                await self._slot_unlocked.wait()
+            await wait_until(lambda: not self.index.is_writing, self._slot_unlocked)
             yield
 
     async def sync(self) -> None:

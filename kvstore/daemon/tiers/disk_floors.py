@@ -12,7 +12,6 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
 from kvferry.kvstore.daemon.order.gate import Gate, find_certain_time, hash_tenant
-from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.dead_records import select_erased
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
@@ -30,9 +29,8 @@ class DiskFloors:
         stamp: Returns a new timestamp from the clock that all sidecars keep synchronized.
     """
 
-    def __init__(self, state: PoolState, gate: Gate, store: Store, eraser: Eraser) -> None:
+    def __init__(self, gate: Gate, store: Store, eraser: Eraser) -> None:
         self.stamp = gate.order.clock.stamp
-        self._state = state
         self._gate = gate
         self._store = store
         self._eraser = eraser
@@ -72,7 +70,7 @@ class DiskFloors:
         A delete or erase applies only to data older than itself. So this is the time of the client's put, and not of the later
         disk write. Otherwise the entry would survive a delete that was issued between the two but arrived late.
         """
-        version = self._gate.read_version(key) if self._state.store_or_none is self._store else None
+        version = self._gate.read_version(key) if self._gate.state.store_or_none is self._store else None
         if version is None or not version.stamp:
             return 0
         return max(version.stamp, self._floors.find_cutoff(self._store.weights, tenant, key))
@@ -131,7 +129,7 @@ class DiskFloors:
         restored from disk after a restart.
         """
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
-        if keys and self._state.store_or_none is self._store:
+        if keys and self._gate.state.store_or_none is self._store:
             self._gate.discard_all(keys)
 
     def _select_doomed(self, rows: Rows, slots: Slots) -> Mask:

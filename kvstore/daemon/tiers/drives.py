@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import errno
 import logging
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from kvferry.common import logs
-from kvferry.common.backoff import double_delay
+from kvferry.common.backoff import Backoff
 from kvferry.common.supervisor import restarting
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -118,19 +117,14 @@ class Drives:
     @restarting("the checks of failed disks")
     async def readmit(self, check: Callable[[Path], None], min_seconds: float, max_seconds: float) -> None:
         """Until cancelled, return each failed directory to service once ``check``, which runs on a thread, raises no OSError."""
-        loop = asyncio.get_running_loop()
-        pause = 0.0
-        checked_at = -math.inf
+        backoff = Backoff(min_seconds, max_seconds)
         while await self._has_failed.wait():
-            has_recurred = loop.time() - checked_at < max_seconds
-            pause = double_delay(pause if has_recurred else 0, min_seconds, max_seconds)
-            await asyncio.sleep(pause)
+            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time()))
             for path in list(self._failed):
                 with contextlib.suppress(OSError, ConfigError):
                     await in_own_thread(partial(self._check_locked, check, path))
                     del self._failed[path]
                     log.info("disk directory is back in service: %s", logs.shown(folder=path))
-            checked_at = loop.time()
             if not self._failed:
                 self._has_failed.clear()
 

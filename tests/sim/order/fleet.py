@@ -119,7 +119,7 @@ class Sidecar:
         self.entry = SimpleNamespace(address=address, control=f"{self.name}:1", sidecar="", worker=None)
         self.process.context.run(self._open, classes or _CURRENT)
         self.process.start(self.service.run())
-        self.ready = self.process.start(self.order.exchange.wait_until_current(for_values=uses_values))
+        self.ready = self.process.start(self.service.exchange.wait_until_current(for_values=uses_values))
 
     def kill(self):
         self.left_at = self._fleet.loop.time()
@@ -150,14 +150,14 @@ class Sidecar:
         self.order.storage.adopt([disk])
         if self.is_released:
             self.order.upgraded_at = 0
-        self.order.exchange.control = self.entry.control
+        self.service.exchange.control = self.entry.control
         fleet.net.listen(self.process, self.entry.control, [[(api.SYNC_ORDER, self._serve)]])
 
     async def _serve(self, update, _):
         try:
-            return await self.order.exchange.serve(update, None)
+            return await self.service.exchange.serve(update, None)
         finally:  # A message also takes effect if its caller has stopped waiting.
-            if self.order.exchange._loaded.is_set():
+            if self.service.exchange._loaded.is_set():
                 self._fleet.on_delivery(self, update)
 
 

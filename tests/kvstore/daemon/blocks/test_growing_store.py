@@ -67,7 +67,7 @@ def test_put_waits_for_a_growing_store_instead_of_evicting(host, start_sidecar, 
     sidecar = start_sidecar(store_bytes="16MiB")
     client = connect(sidecar=sidecar)
     prompts = [put(client, 1, MIB * 3 // 4)]
-    store = sidecar.node.order.pools[-1]._state.store_or_none
+    store = sidecar.node.gate.gates[-1].state.store_or_none
     with ThreadPoolExecutor(2) as threads, contextlib.ExitStack() as stack:
         stack.callback(host.may_grow.set)
         waiting = [threads.submit(put, client, 2, MIB * 3 // 4), threads.submit(put, client, 3, 4 * MIB)]

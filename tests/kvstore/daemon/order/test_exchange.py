@@ -41,7 +41,8 @@ class Fleet:
         sockets.mkdir()
         order = state.Order(SystemClock())
         service = OrderService(order, address, self, Channels(SystemClock(), 60), sockets, disk)
-        service.exchange.control = name
+        order.exchange = service.exchange  # The tests know a sidecar by its order.
+        order.exchange.control = name
         order.storage.adopt([disk])
         task = asyncio.create_task(service.run())
         self.members[name] = SimpleNamespace(address=address, control=name, sidecar="", order=order, task=task)

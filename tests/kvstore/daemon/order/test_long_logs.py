@@ -53,7 +53,7 @@ def test_starting_sidecar_waits_for_all_changes_however_long_they_take_but_serve
         fleet.net.latency = lambda: 0.1
         started_at = fleet.loop.time()
         second = fleet.add()
-        await second.order.exchange.wait_until_current(for_values=False)
+        await second.service.exchange.wait_until_current(for_values=False)
         assert second.order.floors.get(Scope(1))
         assert fleet.loop.time() - started_at < 3.0
         await second.ready

@@ -45,8 +45,9 @@ def test_peer_read_caches_only_the_blocks_before_the_first_failed_range(
             there = 0 if number else stored  # who brings the first part holds what comes before it
             keys = KEYS[first - there : first + size]
             ticket = SimpleNamespace(grant=Grant(0, 0, name, store.acquire(owner, keys, len(keys)).blocks, len(keys), there))
-            state = SimpleNamespace(store_or_none=None)  # There are no values to check.
-            reading.take(first, first + size, Reservation(state, None, store, ticket, keys, NO_NAMESPACE, is_source_current=True))
+            state = SimpleNamespace(store_or_none=store)
+            gate = SimpleNamespace(read_version=lambda _: None)  # There are no values to check.
+            reading.take(first, first + size, Reservation(state, gate, store, ticket, keys, NO_NAMESPACE, is_source_current=True))
             if number in gone:
                 store.release(owner)
 

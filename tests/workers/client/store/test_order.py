@@ -258,8 +258,8 @@ def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, 
     store = open_mooncake(frozen)
     store.put("key", OLD)
     order = here.node.order
-    exchange = frozen.node.order.exchange
-    monkeypatch.setattr(order.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
+    exchange = frozen.node.gate.exchange
+    monkeypatch.setattr(here.node.gate.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
 
     async def miss_remove_all():
         order.learn(Floor(Scope(marker=store._client._scope[:4]), frozen.node.order.clock.stamp()))
@@ -281,7 +281,7 @@ def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_u
         writer.put_value("key", b"value")
     markers.put(sidecar, "acme")
     lease = Hold.lease
-    exchange = sidecar.node.order.exchange
+    exchange = sidecar.node.gate.exchange
     read_clock = exchange._now
     has_news = asyncio.Event()
 
@@ -385,7 +385,7 @@ def test_put_is_saved_synchronously_if_another_rank_may_hold_an_untracked_older_
         sidecar.start()
     writer = connect(None, sidecar, **SMALL)
     writer.put_value("opens the disk", NEW)
-    wait_until(lambda: sum(bool(pool.open_format) for pool in sidecar.node.order.pools) == 1 + is_open)
+    wait_until(lambda: sum(bool(pool.open_format) for pool in sidecar.node.gate.gates) == 1 + is_open)
     save_put = Gate.save_put
     synced = []
     monkeypatch.setattr(Gate, "save_put", lambda gate: synced.append(gate) or save_put(gate))
@@ -402,7 +402,7 @@ def test_overwritten_data_counts_as_removed_from_disk_only_after_its_readers_rel
     holder.put_value("key", OLD)
     wait_until(lambda: count_on_disk(sidecar) == 3)
     order = sidecar.node.order
-    name = wait_until(lambda: next((pool.open_format for pool in order.pools if pool.open_format), ""))
+    name = wait_until(lambda: next((pool.open_format for pool in sidecar.node.gate.gates if pool.open_format), ""))
     [head] = holder._hash_heads(["key"])
     hold = holder._store.hold(holder._store.attachment, (head,))
     assert asyncio.run_coroutine_threadsafe(hold.lease(), holder._jobs.loop).result()
