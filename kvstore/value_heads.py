@@ -180,6 +180,13 @@ def sample_markers(keys: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
     return tuple({key[_MARKER_START:_MARKER_END]: key for key in keys}.values())
 
 
+def select_marked(keys: list[BlockKey], marker: bytes) -> list[BlockKey]:
+    """Return those of ``keys`` that have ``marker``. Usually all do, which takes no step for each key."""
+    if list(map(get_marker, sample_markers(keys))) == [marker]:
+        return keys
+    return [key for key in keys if get_marker(key) == marker]
+
+
 def split_keys(joined: bytes | bytearray) -> list[BlockKey]:
     keys: list[BlockKey] = np.frombuffer(joined, f"V{KEY_BYTES}").tolist()
     return keys
@@ -193,7 +200,14 @@ def count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
     joined = b"".join(found)
     if len(joined) <= _MAX_SET_BYTES:
         return len(set(split_keys(joined)).difference(kept))
-    return len(np.setdiff1d(np.frombuffer(joined, np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))
+    spared = b"".join(kept)
+    return _count_first_words(joined + spared) - _count_first_words(spared)
+
+
+def _count_first_words(joined: bytes) -> int:
+    """Count the distinct first halves of concatenated keys. ``np.unique`` is far slower, and its first call imports a package."""
+    words = np.sort(np.frombuffer(joined, np.int64)[::2])
+    return int(np.count_nonzero(words[1:] != words[:-1])) + bool(joined)
 
 
 def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> bool:

@@ -23,7 +23,7 @@ from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, prompts
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.kvstore.pool.prompts import Entry
-from kvferry.kvstore.value_heads import MARKER_BYTES, get_marker, mark_head
+from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head, select_marked
 from kvferry.stored import StoredPrompts
 
 __all__ = ["Catalog"]
@@ -176,7 +176,7 @@ class Catalog:
             after: Keys that sort before this one may be skipped.
         """
         async for keys in pace(self._pool.scan_roots()):
-            yield [key for key in keys if get_marker(key) == marker]
+            yield select_marked(keys, marker)
         if len(marker) == MARKER_BYTES:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):
                 yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])

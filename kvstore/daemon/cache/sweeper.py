@@ -31,7 +31,7 @@ from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import count_max_events
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS
-from kvferry.kvstore.value_heads import get_marker
+from kvferry.kvstore.value_heads import select_marked
 
 _BATCH_SECONDS = 0.1
 _RETRY_SECONDS = 0.5
@@ -99,12 +99,13 @@ class Sweeper:
 
     @essential("the removal of erased blocks from memory")
     async def _apply_floors(self, cutoffs: Cutoffs) -> None:
+        if all(floor.scope.marker for floor in cutoffs):
+            await asyncio.sleep(_BATCH_SECONDS)  # A client of this sidecar may be waiting for remove_all, which evicts by itself.
         for floor in cutoffs:
             if (store := self._state.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
                 await self._apply_floor(store, floor)
             self._eraser.finish(floor)
             self._changed.set()  # Blocks that were in use are retried like deleted ones.
-        await asyncio.sleep(_BATCH_SECONDS)
 
     async def _apply_floor(self, store: Store, floor: Floor) -> None:
         scope = floor.scope
@@ -153,7 +154,7 @@ class Sweeper:
         await self._discard(list_certain, scope)
         later = store.ask(lambda pool, _: pool.list_keys(start, SCAN_BLOCKS, tenant, after=certain_time))
         if scope.marker:
-            later = [key for key in later if get_marker(key) == scope.marker]
+            later = select_marked(later, scope.marker)
         async for keys in pace_slices(later, _SLICE):
             await self._discard(partial(self._gate.select_removed, keys, scope), scope)
 
