@@ -272,6 +272,8 @@ class PeerReader:
                     reading.unsure_length = first + min(answer.num_found, len(wanted))
             else:
                 await self.puller.adopt(reservation)
+                if peer is reading.unsure:
+                    reading.unsure_length = await self._count_blocks(peer, reading.keys, stripe.end, stripe.end, reading.patience)
             held.pop_all()
         reading.take(stripe.first, stripe.end, reservation)
         if not stripe.first:

@@ -7,14 +7,16 @@ from dataclasses import replace
 import pytest
 
 from kvferry.config import PathPolicy
+from kvferry.control import Acquire, Seal
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.replication.holders import find_whole_holders
 from kvferry.kvstore.daemon.replication.puller import Puller
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import InventoryReport, placements
 from kvferry.kvstore.directory.anchors import is_anchor
-from kvferry.proto.codec import rpc
+from kvferry.proto.codec import api, rpc
 from kvferry.types import OwnerId
 from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import patient  # noqa: F401 (an autouse fixture)
@@ -59,6 +61,24 @@ async def test_peer_read_goes_as_far_as_the_holders_match_although_the_directory
         await store(reader, "own", PLAIN[:num_local], seed=1)
     prompt = PLAIN[:20] + PLAIN[40:45]
     assert (await reader.acquire(OwnerId("r"), len(prompt), prompt)).cached_blocks == 20
+
+
+async def test_peer_read_goes_on_if_the_listed_blocks_arrive_from_elsewhere_meanwhile(fleet, monkeypatch):
+    directory, holder, reader = fleet
+    await publish(directory, holder, PLAIN[:30])
+    await publish(directory, holder, [*PLAIN[:9], PLAIN[50]])  # The fork makes the holder report PLAIN[9].
+    assert [each.blocks for each in await directory.locate(PLAIN[:20])] == [10]
+    require_source = Gate.require_source
+
+    async def store_first(*arguments):
+        monkeypatch.setattr(Gate, "require_source", require_source)
+        request = Acquire(OwnerId("own"), tuple(PLAIN[:10]), 10)
+        reserved = await reader.call(api.RESERVE, request)
+        await reader.call(api.COMMIT, Seal(request.owner, reserved.blocks, request.keys))
+        return await require_source(*arguments)
+
+    monkeypatch.setattr(Gate, "require_source", store_first)
+    assert (await reader.acquire(OwnerId("r"), 20, PLAIN[:20])).cached_blocks == 20
 
 
 async def test_read_does_not_ask_a_peer_that_shares_only_the_system_prompt(fleet, monkeypatch):
