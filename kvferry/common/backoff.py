@@ -19,17 +19,15 @@ def compute_delay(num_failures: int, first: float, limit: float) -> float:
 
 
 class Backoff:
-    """The pauses before the retries of something that may fail again soon. They start over once it has worked for ``limit``."""
+    """The pauses before the retries of something that may fail again soon after it has recovered."""
 
-    def __init__(self, first: float, limit: float) -> None:
-        self._first = first
-        self._limit = limit
+    def __init__(self) -> None:
         self._pause = 0.0
         self._retried_at = 0.0
 
-    def choose_pause(self, now: float) -> float:
-        """Return the seconds to wait after a failure at the time ``now``."""
-        has_recurred = now - self._retried_at < self._limit
-        self._pause = double_delay(self._pause if has_recurred else 0.0, self._first, self._limit)
+    def choose_pause(self, now: float, first: float, limit: float) -> float:
+        """Return the seconds to wait after a failure at the time ``now``. They start over after ``limit`` without a failure."""
+        has_recurred = now - self._retried_at < limit
+        self._pause = double_delay(self._pause if has_recurred else 0.0, first, limit)
         self._retried_at = now + self._pause
         return self._pause

@@ -106,16 +106,20 @@ class MooncakeClient(Client):
             if keeps_leased and head in self._read_at and self._read_at[head] > time.monotonic() - _LEASE_SECONDS:
                 return None
             self._read_at.pop(head, None)
-        was_stored = False
-        if (channels := self._get_channels(changes=True)) is not None:
-            with BlockingCalls(channels, self._namespace, self._timeout) as calls:
-                deleted = calls.delete_if_stored((head, *self._hash_aliases([key])) if self._alias_spec else (head,))
-            was_stored = bool(deleted.found[0])
-            if deleted.is_done:
-                return was_stored
-        # A delete hides the peers' copies, so the lookup comes first. A miss is deleted too, because the directory may lag.
-        was_stored = was_stored or self._look_up("remove", [head], None, 0.0) != [MISSING]
-        return self.delete_value(key) or was_stored
+        # A delete hides the peers' copies, so they are looked up first. A miss is deleted too, because the directory may lag.
+        if (channels := self._get_channels(changes=True)) is None:
+            exists = self._look_up("remove", [head], None, 0.0) != [MISSING]
+            return self.delete_value(key) or exists
+        heads = (head, *self._hash_aliases([key])) if self._alias_spec else (head,)
+        with BlockingCalls(channels, self._namespace, self._timeout) as calls:
+            deleted = calls.delete(heads, if_stored=True)
+            exists = bool(deleted.found[0])
+            if not exists and not deleted.is_done:
+                exists = calls.read([head], None, 0.0) != [MISSING]
+                deleted = calls.delete(heads)
+        if not deleted.is_done:
+            self.delete_value(key)
+        return exists or bool(deleted.found[0])
 
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
         """Remove this tenant's values from the fleet. Return how many this sidecar had, and False, as no peer has any left."""

@@ -357,7 +357,7 @@ class DiskTier:
 
     @restarting("the disk tier")
     async def _keep_serving(self) -> None:
-        backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+        backoff = Backoff()
         while True:
             try:
                 while True:
@@ -376,7 +376,7 @@ class DiskTier:
                 self._is_disabled = True
                 self._queue.drop_all()
             self._is_idle.set()
-            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time()))
+            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time(), _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS))
 
     async def close(self) -> None:
         """Wait for pending I/O and close the files. Call this after :meth:`run` has ended.

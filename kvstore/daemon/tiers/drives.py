@@ -117,9 +117,9 @@ class Drives:
     @restarting("the checks of failed disks")
     async def readmit(self, check: Callable[[Path], None], min_seconds: float, max_seconds: float) -> None:
         """Until cancelled, return each failed directory to service once ``check``, which runs on a thread, raises no OSError."""
-        backoff = Backoff(min_seconds, max_seconds)
+        backoff = Backoff()
         while await self._has_failed.wait():
-            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time()))
+            await asyncio.sleep(backoff.choose_pause(asyncio.get_running_loop().time(), min_seconds, max_seconds))
             for path in list(self._failed):
                 with contextlib.suppress(OSError, ConfigError):
                     await in_own_thread(partial(self._check_locked, check, path))

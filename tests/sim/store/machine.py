@@ -444,7 +444,7 @@ def _name_sockets(path):
 
 def _list_batch_patches(plan):
     """Vary the limits of batches of values. In some runs, clients make the calls of release 0.6."""
-    if (service := sys.modules.get("kvferry.kvstore.daemon.cache.value_pool")) is None:
+    if (service := sys.modules.get("kvferry.kvstore.daemon.cache.writes")) is None:
         return []
     values = sys.modules["kvferry.workers.client.store.values"]
     return [

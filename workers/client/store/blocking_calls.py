@@ -125,9 +125,9 @@ class BlockingCalls:
             self._holder = None
         return num_blocks
 
-    def delete_if_stored(self, heads: Sequence[BlockKey]) -> DeletedValues:
-        """Try once to delete at most one batch of values, if the sidecar has the first. Release 0.7 does so in any case."""
-        return read_deleted(self._ask(api.DELETE_VALUES, write_delete(heads, if_stored=True)))
+    def delete(self, heads: Sequence[BlockKey], *, if_stored: bool = False) -> DeletedValues:
+        """Try once to delete at most one batch of values. A sidecar of release 0.7 ignores ``if_stored``."""
+        return read_deleted(self._ask(api.DELETE_VALUES, write_delete(heads, if_stored=if_stored)))
 
     def remove_all(self, marker: bytes, kept: Sequence[BlockKey]) -> int:
         """Do :meth:`Values.remove_all` on a sidecar that reports ``frames_removals``."""
