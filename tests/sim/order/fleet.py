@@ -150,6 +150,7 @@ class Sidecar:
         self.order.storage.adopt([disk])
         if self.is_released:
             self.order.upgraded_at = 0
+            self.order.storage.write_recent = self.order.storage.recent.add  # The released Order knows it by that name.
         self.service.exchange.control = self.entry.control
         fleet.net.listen(self.process, self.entry.control, [[(api.SYNC_ORDER, self._serve)]])
 
