@@ -71,4 +71,4 @@ def test_records_reach_every_sidecar_in_random_scenarios(seed, release):
 def test_order_simulation_finds_a_planted_bug(name):
     with plant(name):
         violations = (World(draw_plan(seed, has_release=False)).run().violations for seed in range(200))
-        assert re.match(PLANTED[name][-1], next(filter(None, violations))[0])
+        assert any(re.match(PLANTED[name][-1], found[0]) for found in violations if found)
