@@ -4,7 +4,7 @@ import asyncio
 import gc
 import logging
 import sys
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from contextvars import Context
 from types import CodeType, FunctionType, ModuleType
 
@@ -40,6 +40,8 @@ def count_entries(*roots):
             continue
         if module.startswith("kvferry.") and not isinstance(found, tuple):
             pending += [(value, f"{type(found).__name__}.{name}") for name, value in _list_attributes(found)]
+            if isinstance(found, OrderedDict):
+                pending += [(each, owner) for each in found.values()]
             if hasattr(found, "__len__") and module.endswith("_core"):
                 counts[owner] += len(found)
         else:

@@ -37,4 +37,4 @@ def test_sidecar_stops_growing_although_peers_and_tenants_keep_coming_and_going(
 
 @pytest.mark.extended
 def test_growth_is_found_while_the_real_limits_are_not_reached():
-    assert {"Peers._peers", "Watermarks._marks", "channels"} <= find_growth(48).keys()
+    assert {"CostModel._reading", "Exchange.peers", "Watermarks._marks"} <= find_growth(48).keys()
