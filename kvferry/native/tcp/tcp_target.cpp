@@ -88,8 +88,9 @@ Next TcpTarget::serve(Stream& stream, Waiter& waiter) {
         if (now() > s.deadline) io = s.fail(Status::peer_lost, "timed out waiting for the rest of a frame from the initiator");
     }
     // The slices of a batch, and often small batches, arrive back to back, and a busy sender refills the socket faster
-    // than a wake-up takes. Nothing follows a large batch of one slice that soon.
-    bool expects_more = s.is_between_frames() ? !(s.is_large() && s.command.slices == 1) : s.phase == Phase::payload;
+    // than a wake-up takes. Nothing follows a large batch that soon, and the threads that handle its end need the CPU.
+    bool has_batch_ended = s.command.slices == 1 || link->is_done(s.command.op);
+    bool expects_more = s.is_between_frames() ? !(s.is_large() && has_batch_ended) : s.phase == Phase::payload;
     if (io == Io::blocked && expects_more && waiter.may_spin()) {
         SpinWait& spinner = s.is_between_frames() ? s.command_spinner : s.payload_spinner;
         uint64_t before = s.in.num_received();
