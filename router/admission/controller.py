@@ -103,6 +103,7 @@ class Controller:
             entry.prefill_seconds = prediction.plan.compute
         if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
             may_run = self._pick([entry], now) is entry
+        entry.cold_seconds = self._sessions.predict_cold_seconds(demand)
         if is_deferred:
             entry.due = self._sessions.find_due(entry, self.queues.get(lane), now)
         elif self.limits.defers_cold_requests:

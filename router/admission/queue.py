@@ -35,7 +35,8 @@ class Entry:
         num_waiting: The requests that it has left behind in the queues of all routers.
         max_backlog: The limit on an instance's queue by which it was admitted, in seconds.
         due: Requests of its priority that arrive after this time cannot pass it. Unless it is deferred, that is its arrival.
-        is_resident: Its prefix was in memory when it arrived. If that is evicted while it waits, it is deferred after all.
+        is_resident: Its prefix is cached in memory. If that is evicted before its turn, it is deferred after all.
+        cold_seconds: The time of its prefill without any hit. It must not change while it is queued.
     """
 
     demand: Demand
@@ -52,6 +53,7 @@ class Entry:
     max_backlog: float = math.inf
     due: float = 0.0
     is_resident: bool = False
+    cold_seconds: float = 0.0
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""
@@ -68,6 +70,7 @@ class _Flow:
     weight: float
     served: float
     queued: float = 0.0
+    cold_seconds: float = 0.0
     entries: list[Entry] = field(default_factory=list)
 
     def rank(self) -> tuple[float, bool]:
@@ -117,8 +120,8 @@ class TenantQueue:
         flow = self._flows.get(tenant)
         return flow.entries[-1] if flow else None
 
-    def count_requests(self, tenant: str) -> int:
-        return len(self._flows[tenant].entries)
+    def sum_cold_seconds(self, tenant: str) -> float:
+        return self._flows[tenant].cold_seconds
 
     def defer(self, entry: Entry, due: float) -> None:
         """Move a request back among those of its tenant."""
@@ -181,6 +184,7 @@ class TenantQueue:
     def _count(self, entry: Entry, sign: int) -> None:
         flow = self._flows[entry.tenant]
         flow.queued += sign * entry.cost / flow.weight
+        flow.cold_seconds += sign * entry.cold_seconds
         self.num_tokens += sign * entry.cost
         self.prefill_seconds += sign * entry.prefill_seconds
         self._num_entries += sign

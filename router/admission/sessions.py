@@ -91,7 +91,7 @@ class Sessions:
         if (earlier := turns.pop_earlier(demand)) is None:
             return
         num_tokens = _count_tokens(demand, profile)
-        refill_seconds = _predict_cold_seconds(num_tokens, profile) * record.backlog.max_cached_tokens / num_tokens
+        refill_seconds = self.predict_cold_seconds(demand) * record.backlog.max_cached_tokens / num_tokens
         if now - earlier.ended_at < refill_seconds:
             turns.add_return(earlier, num_tokens, now)
 
@@ -113,28 +113,39 @@ class Sessions:
         return not earlier_ratio or hit_ratio < MIN_FULL_HIT_RATIO * earlier_ratio
 
     def is_resident(self, demand: Demand) -> bool:
-        return self._find_instance(demand) is not None and not self.is_evicted(demand)
+        """Return whether a request that is not cold depends on memory. A stored prefix that the replay lacks is on a disk."""
+        if self._find_instance(demand) is None:
+            return False
+        return not (demand.stored_ratios and self.is_evicted(demand))
 
     def is_evicted(self, demand: Demand) -> bool:
-        """Return whether a request is cold with only those of its hits that are still in memory."""
+        """Return whether a request is cold without the hits that the prompts since its last turn have pushed out of memory.
+
+        Those that still wait in an engine count too, because they will evict its prefix before it runs.
+        """
         hits = self._scheduler.drop_evicted(demand.refresh_hits().hit_ratios, demand.prefixes)
         return self.is_cold(replace(demand, hit_ratios=hits))
+
+    def predict_cold_seconds(self, demand: Demand) -> float:
+        """Return the time of a request's prefill without any hit, or 0 if it cannot be deferred."""
+        if (record := self._find_instance(demand)) is None:
+            return 0.0
+        profile = self._scheduler.get_profile(record.instance)
+        num_tokens = _count_tokens(demand, profile)
+        return profile.prefill.predict(*profile.describe_prefill(num_tokens, num_tokens))
 
     def find_due(self, entry: Entry, queue: TenantQueue | None, now: float) -> float:
         """Return until when a cold request is deferred. Those of one tenant and priority keep their order.
 
         It expects the requests ahead to be recomputed too, because their hits will not last.
         """
-        demand = entry.demand
-        profile = self._scheduler.get_profile(next(self._capacity.list_prefills(demand)).instance)
-        seconds = _predict_cold_seconds(_count_tokens(demand, profile), profile)
+        seconds = entry.cold_seconds
         earliest = now
         tail = queue.get_tail(entry.tenant) if queue else None
         if queue and tail and tail.priority <= entry.priority:
-            num_ahead = queue.count_requests(entry.tenant) * self._capacity.num_routers
-            seconds += num_ahead * _predict_cold_seconds(profile.prompt_tokens.value, profile)
+            seconds += queue.sum_cold_seconds(entry.tenant) * self._capacity.num_routers
             earliest = tail.due
-        due = now + _MAX_SLOWDOWN * seconds / self._capacity.count_prefills(demand)
+        due = now + _MAX_SLOWDOWN * seconds / self._capacity.count_prefills(entry.demand)
         return min(max(due, earliest), (now + entry.deadline) / 2)
 
     def would_thrash(self, demand: Demand, now: float) -> bool:
@@ -171,7 +182,3 @@ def _predict_victim_time(record: Record, demand: Demand, num_tokens: float) -> f
 
 def _count_tokens(demand: Demand, profile: Profile) -> float:
     return max(1.0, demand.prompt_tokens or demand.prompt_bytes * profile.tokens_per_byte.value)
-
-
-def _predict_cold_seconds(num_tokens: float, profile: Profile) -> float:
-    return profile.prefill.predict(*profile.describe_prefill(num_tokens, num_tokens))

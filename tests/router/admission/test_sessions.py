@@ -33,14 +33,14 @@ class Instance:
         self._turns = [self.send() for _ in range(NUM_CACHED)]
         self.run(1.0)
 
-    def send(self, num_tokens=SESSION_TOKENS, earlier=b"", tenant="", stored_ratio=0.0, **fields):
+    def send(self, num_tokens=SESSION_TOKENS, earlier=b"", tenant="", stored_ratio=0.0, reported_ratio=0.0, **fields):
         prompt = earlier + self._rng.randbytes(num_tokens)
         prefixes = hash_prefixes("m", prompt)
         hits = self.scheduler.drop_evicted(self._history.match(prefixes), prefixes)
+        if reported_ratio or stored_ratio:
+            hits = {"i0": reported_ratio or stored_ratio}
         stored = {"i0": stored_ratio} if stored_ratio else {}
-        demand = Demand(
-            "m", engine=VLLM, prompt_tokens=len(prompt), prefixes=prefixes, hit_ratios=hits | stored, stored_ratios=stored
-        )
+        demand = Demand("m", engine=VLLM, prompt_tokens=len(prompt), prefixes=prefixes, hit_ratios=hits, stored_ratios=stored)
         entry = Entry(demand, tenant, self.now, **fields)
         self._prompts[entry] = prompt
         assert self.controller.submit(entry, self.now) is None
@@ -106,7 +106,7 @@ def test_cold_request_waits_while_cached_sessions_go_on():
 def test_endless_sessions_starve_no_cold_request(num_cold):
     instance = Instance()
     entries = [instance.send() for _ in range(num_cold)]
-    seconds = instance.predict_seconds(entries[0]) * 1.01  # The sessions' prompts have grown a little.
+    seconds = instance.predict_seconds(entries[0])
     instance.run(4 * num_cold * seconds + 2 * TICK_SECONDS)
     starts = [instance.started_at[each] for each in entries]
     assert starts == sorted(starts)
@@ -182,3 +182,13 @@ def test_turn_whose_prefix_is_on_disk_is_not_deferred():
     instance.controller.limits = Limits()
     instance.admit()
     assert stored in instance.controller.running
+
+
+def test_turn_that_the_prompts_in_an_engines_queue_will_evict_is_deferred():
+    instance = Instance()
+    cold = instance.send()
+    instance.evict_all()
+    doomed = instance.send(NEW_TOKENS, earlier=instance.oldest_prompt, reported_ratio=0.99)
+    instance.admit()
+    assert list(instance.controller.waiting) == [cold, doomed]
+    assert doomed.due > cold.due
