@@ -794,6 +794,9 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "retire_head": "deleter.retire_head",
         }
     },
+    "kvferry.router.scheduling.network": {
+        "Network": {"is_being_measured": "kvferry._released.router.placement:is_being_measured"}
+    },
     "kvferry.kvstore.daemon.replication.peer_reader": {"PeerReader": {"note_timeout": "note_failure"}},
     "kvferry.kvstore.daemon.transfers.incoming": {
         "IncomingTransfers": {

@@ -5,10 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-# Both sums fade with this time constant, which is longer than one long prefill and shorter than an autoscaler's period.
-_FADE_SECONDS = 30.0
-# A wait counts up to this multiple of the request's own prefill. Short turns behind one long prompt do not show an overload.
-_MAX_WAIT_RATIO = 10.0
+from kvferry.router.estimates.fits import FADE_SECONDS
 
 
 @dataclass(slots=True)
@@ -23,19 +20,19 @@ class Activity:
     def get_busy_seconds(self, now: float) -> float:
         seconds = self._busy_seconds * _fade(self._updated_at, now)
         if self._busy_until > self._updated_at:
-            seconds += _FADE_SECONDS * (_fade(self._busy_until, now) - _fade(self._updated_at, now))
+            seconds += FADE_SECONDS * (_fade(self._busy_until, now) - _fade(self._updated_at, now))
         return seconds
 
     def get_busy_fraction(self, now: float) -> float:
-        return self.get_busy_seconds(now) / _FADE_SECONDS
+        return self.get_busy_seconds(now) / FADE_SECONDS
 
     def get_waited_seconds(self, now: float) -> float:
         return self._waited_seconds * _fade(self._updated_at, now)
 
-    def add_prefill(self, seconds: float, queue_seconds: float, now: float) -> None:
-        """Record a prefill that is predicted to take ``seconds``, after waiting for ``queue_seconds``."""
+    def add_prefill(self, queue_seconds: float, now: float) -> None:
+        """Record a prefill that is predicted to wait for ``queue_seconds``."""
         self.update(math.inf, now)
-        self._waited_seconds += min(queue_seconds, _MAX_WAIT_RATIO * seconds)
+        self._waited_seconds += queue_seconds
 
     def update(self, busy_until: float, now: float) -> None:
         """Record that the queue has work until ``busy_until`` or the next update."""
@@ -46,4 +43,4 @@ class Activity:
 
 
 def _fade(moment: float, now: float) -> float:
-    return math.exp((moment - now) / _FADE_SECONDS) if moment < now else 1.0
+    return math.exp((moment - now) / FADE_SECONDS) if moment < now else 1.0

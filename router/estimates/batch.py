@@ -12,11 +12,6 @@ from kvferry.common.protocol.steps import StepTotals
 # An engine with free slots also queues requests briefly, such as behind a long prefill. Its KV cache is the cause only if at
 # least this fraction is in use.
 _MIN_FULL_USAGE = 0.7
-# Each report without a queue raises a measured limit, at first by this fraction and then by twice the previous step.
-_FIRST_GROWTH = 1 / 64
-_MAX_GROWTH = 8.0
-# A smaller batch grows by as many requests as one of this size.
-_MIN_GROWTH_BASE = 16
 # Requests that are dispatched this close together may reach an instance in either order, because their prefills differ.
 _REORDER_SECONDS = 30.0
 
@@ -76,7 +71,7 @@ class Batch:
     served_until: float = -math.inf
     _measured_size: float = math.inf
     _usage_when_full: float = 0.0
-    _growth: float = _FIRST_GROWTH
+    _growth: int = 1
     max_size: float = math.inf
     due_at: float = math.inf
     max_adapters: float = math.inf
@@ -92,7 +87,8 @@ class Batch:
     def update(self, report: BatchReport, now: float) -> None:
         """Apply a report of the engine.
 
-        How many requests fit into the cache depends on their lengths, so a measured limit fades unless a queue confirms it.
+        How many requests fit into the cache depends on their lengths, so a measured limit fades unless a queue confirms it:
+        it grows by one request, then by two and so on, until it has doubled.
         """
         self.reported_at = now
         if report.has_worked:
@@ -112,11 +108,11 @@ class Batch:
         if lacks_room and report.num_running and may_have_lower_limit:
             self._measured_size = report.num_running
             self._usage_when_full = report.usage
-            self._growth = _FIRST_GROWTH
-        elif report.usage < self._usage_when_full / 2 or self._growth > _MAX_GROWTH:
+            self._growth = 1
+        elif report.usage < self._usage_when_full / 2 or self._growth > self._measured_size / 2:
             self._measured_size = math.inf
-        else:
-            self._measured_size += self._growth * max(self._measured_size, _MIN_GROWTH_BASE)
+        elif self._measured_size < math.inf:
+            self._measured_size += self._growth
             self._growth *= 2
         self.max_size = report.max_size
         self.num_slots = min(report.max_size, self._measured_size)

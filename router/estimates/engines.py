@@ -10,7 +10,7 @@ from operator import mul
 
 from kvferry.common.protocol.steps import StepTotals
 from kvferry.router.estimates.activity import Activity
-from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit, Ratio, Samples
+from kvferry.router.estimates.fits import EXPIRY_SECONDS, FADE_SECONDS, MIN_SECONDS, LinearFit, Ratio, Samples
 from kvferry.router.estimates.lengths import Lengths, Responses
 from kvferry.router.estimates.reuse import Reuse
 from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Slowdown, Timing
@@ -21,11 +21,8 @@ __all__ = ["Backlog", "Profile", "prefill_features"]
 # Engines batch prefills, so only the total time of consecutive ones is meaningful. A sample has this many, or all that were
 # queued when it began: dozens of short prompts end together, and part of such a batch would seem to have taken no time.
 _PREFILLS_PER_SAMPLE = 6
-# Timings this old no longer count, as of an engine that has stopped reporting its steps.
-_EXPIRY_SECONDS = 3 * FADE_SECONDS
 # An instance's utilization is measured over this many prefills, within a second and FADE_SECONDS, so that it follows bursts.
 _NUM_WINDOW_PREFILLS = 10
-_MIN_STEP_SECONDS = 1e-4
 _HANDOFF_PRIOR = 0.02, 1e-7
 
 
@@ -116,14 +113,14 @@ class Profile:
 
     def predict_step(self, num_sequences: float, num_context_tokens: float) -> float:
         seconds: float = sum(map(mul, self.step.coefficients, step_features(num_sequences, num_context_tokens)))
-        return max(seconds, _MIN_STEP_SECONDS)
+        return max(seconds, MIN_SECONDS)
 
     def fade(self, retention: float, now: float) -> None:
         """Forget with time, however few requests there are. Hand-offs that were too slow to be chosen get another try."""
         self.lengths.fade(retention)
         for mean in (self.stall_seconds, self.output_tokens, self.expected_tokens, self.prompt_tokens, self.prefill_seconds):
             mean.fade(retention)
-        if self.handoff.num_samples and now > self.handed_off_at + _EXPIRY_SECONDS:
+        if self.handoff.num_samples and now > self.handed_off_at + EXPIRY_SECONDS:
             self.handoff = LinearFit(*_HANDOFF_PRIOR)
 
 
@@ -214,10 +211,10 @@ class Backlog:
 
     def times_steps(self, now: float) -> bool:
         """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
-        return now < self.steps_timed_at + _EXPIRY_SECONDS
+        return now < self.steps_timed_at + EXPIRY_SECONDS
 
     def times_prefills(self, now: float) -> bool:
-        return now < self.prefills_timed_at + _EXPIRY_SECONDS
+        return now < self.prefills_timed_at + EXPIRY_SECONDS
 
     def note_usage(self, used_tokens: float) -> None:
         """Compare the KV that the engine has in use with the prompts of its flights."""
@@ -295,7 +292,7 @@ class Backlog:
         self._queued_seconds += seconds
         self._typical_seconds += seconds / self.get_queue_scale(now)
         self.total_prefill_seconds += seconds
-        self.activity.add_prefill(seconds, max(0.0, self.busy_until - now), now)
+        self.activity.add_prefill(max(0.0, self.busy_until - now), now)
         self.busy_until = max(self.busy_until, now) + seconds
         self._recent_seconds = self.get_recent_prefill_seconds(window, now) + seconds
         self._recent_at = now

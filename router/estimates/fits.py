@@ -12,12 +12,21 @@ __all__ = ["LinearFit", "Ratio", "Samples"]
 FADE_SECONDS = 20.0
 """The time constant with which the router forgets, so that a disturbance leaves no trace after a minute or two."""
 
-_RETENTION = 0.995  # Per sample, which gives a memory of about 200 samples.
-_RATIO_RETENTION = 0.98
+EXPIRY_SECONDS = 3 * FADE_SECONDS
+"""A timing of this age no longer counts, as of a link that is avoided or an engine that has stopped reporting its steps."""
+
+MIN_SECONDS = 1e-4
+"""No step or prefill is shorter. It keeps ratios of times finite."""
+
+MIN_CLEAR_RATIO = 1.5
+"""Two estimates differ clearly if one is this many times the other. Acting on less would follow their noise."""
+
+NUM_SETTLING_SAMPLES = 32
+"""The requests after which a model's estimates no longer depend on its first few."""
+
+_RETENTION = 0.99  # Per sample, which gives a memory of about 100 samples.
 _PRIOR_WEIGHT = 0.003  # The prior counts as this fraction of one sample.
-_NUM_EAGER_SAMPLES = 32
 _BATCH_SIZE = 16
-_MIN_SECONDS = 1e-4
 _NUM_KEPT = 512
 
 
@@ -32,8 +41,8 @@ class Ratio:
 
     def add(self, numerator: float, denominator: float = 1.0) -> None:
         if denominator > 0:
-            self._numerator = _RATIO_RETENTION * self._numerator + numerator
-            self._denominator = _RATIO_RETENTION * self._denominator + denominator
+            self._numerator = _RETENTION * self._numerator + numerator
+            self._denominator = _RETENTION * self._denominator + denominator
             self.value = self._numerator / self._denominator
 
     def fade(self, retention: float) -> None:
@@ -43,7 +52,7 @@ class Ratio:
 
     def retract(self, numerator: float, denominator: float, num_later: int) -> None:
         """Remove a sample after which ``num_later`` others were added."""
-        weight = _RATIO_RETENTION**num_later
+        weight = _RETENTION**num_later
         self._numerator = max(0.0, self._numerator - weight * numerator)
         self._denominator = max(0.0, self._denominator - weight * denominator)
         if self._denominator > 0:
@@ -93,9 +102,9 @@ class LinearFit:
         return seconds
 
     def add(self, features: Sequence[float], seconds: float) -> None:
-        self._pending.append((*features, max(seconds, _MIN_SECONDS)))
+        self._pending.append((*features, max(seconds, MIN_SECONDS)))
         self.num_samples += 1
-        if self.num_samples <= _NUM_EAGER_SAMPLES or len(self._pending) >= _BATCH_SIZE:
+        if self.num_samples <= NUM_SETTLING_SAMPLES or len(self._pending) >= _BATCH_SIZE:
             self._update()
 
     def _update(self) -> None:

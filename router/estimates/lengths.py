@@ -13,12 +13,6 @@ from kvferry.router.estimates.fits import Ratio
 _TPOT_PRICE = 7.4
 # A second of TPOT delays a response's end by its length. At a price far above that, a closed loop would lose throughput.
 _MAX_PRICE_PER_TOKEN = 1.5
-# Prompts cost at least this, because no user notices a TTFT of a few steps.
-_MIN_PROMPT_COST = 3.0
-# Short responses suffer most from a stall, but soon end. So they raise its price to at most this multiple.
-_MAX_SHORT_FACTOR = 6.0
-# A limit above this is rarely reached, so it says nothing about the length.
-_MAX_TELLING_LIMIT = 1024
 _DEFAULT_TOKENS = 256.0
 
 
@@ -76,7 +70,7 @@ class Lengths:
 
     def predict(self, min_tokens: int, max_tokens: int, prompt_cost: float) -> Response:
         """Predict a response within these bounds, of which 0 is none. ``prompt_cost`` is a mean prefill in output tokens."""
-        length = max_tokens if 0 < max_tokens <= _MAX_TELLING_LIMIT else self._overall.value
+        length = self._overall.value
         inverse = 0.0
         if means := self._means.get(max_tokens.bit_length()):
             length = means[0].value
@@ -84,8 +78,8 @@ class Lengths:
         length = min(max(length, min_tokens), max_tokens or math.inf)
         if length <= 1:
             return Response(1.0, 0.0, 0.0)
-        inverse = min(max(inverse, 1 / length), _MAX_SHORT_FACTOR / length, 1 / max(min_tokens, 1))
-        tpot_price = _TPOT_PRICE * (length * max(prompt_cost, _MIN_PROMPT_COST)) ** 0.25
+        inverse = min(max(inverse, 1 / length), 1 / max(min_tokens, 1))
+        tpot_price = _TPOT_PRICE * (length * prompt_cost) ** 0.25
         tpot_price = min(tpot_price, _MAX_PRICE_PER_TOKEN * length)
         return Response(length, tpot_price, tpot_price * inverse)
 

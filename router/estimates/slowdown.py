@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from operator import itemgetter
 
-from kvferry.router.estimates.fits import FADE_SECONDS, LinearFit
+from kvferry.router.estimates.fits import FADE_SECONDS, MIN_SECONDS, LinearFit
 
 Timing = tuple[Sequence[float], float, float]
 """The features of some similar steps, the seconds that each took, and their number."""
@@ -19,9 +19,6 @@ _NUM_PRIOR_STEPS = 2
 # A smaller difference is noise, and must not decide between equal instances.
 _MIN_ERROR = 0.05
 _MAX_ERROR = math.log(8)
-_MIN_SECONDS = 1e-6
-# The curve learns the rest of each slowdown. An error of its own, as at a new batch size, would otherwise stay the instance's.
-_EXPLAINED = 0.75
 
 
 class Slowdown:
@@ -56,11 +53,11 @@ class Slowdown:
         """Train the shared ``fit`` and this factor with the instance's timings."""
         slowdown = self.get(now)
         for features, seconds, _ in timings:
-            fit.add(features, seconds / slowdown**_EXPLAINED)
+            fit.add(features, seconds / slowdown)
         total = _NUM_PRIOR_STEPS * math.log(slowdown)
         num_steps = float(_NUM_PRIOR_STEPS)
         for features, seconds, count in timings:
-            error = math.log(max(seconds, _MIN_SECONDS) / max(fit.predict(*features), _MIN_SECONDS))
+            error = math.log(max(seconds, MIN_SECONDS) / max(fit.predict(*features), MIN_SECONDS))
             total += count * max(-_MAX_ERROR, min(error, _MAX_ERROR))
             num_steps += count
         self._log_ratio = total / num_steps
@@ -71,4 +68,4 @@ class Slowdown:
     def _follow(self, fit: LinearFit) -> None:
         self._fit = fit
         self._coefficients = fit.coefficients
-        self._predicted = max(fit.predict(*self._features), _MIN_SECONDS)
+        self._predicted = max(fit.predict(*self._features), MIN_SECONDS)

@@ -17,8 +17,6 @@ __all__ = ["Candidates", "find_candidates", "has_alternative"]
 
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
-# Full batches that differ by less than this fraction count as equal, so that a conversation can stay with its KV.
-_FILL_TOLERANCE = 0.05
 # This admits every cooldown but that of a paused instance, which is infinite.
 _ANY_COOLDOWN = sys.float_info.max
 
@@ -90,7 +88,8 @@ def prefer_free_slots(classes: list[Candidates]) -> list[Candidates]:
                 has_free_slot = True
     if not fills:
         return []
-    max_fill = 0.0 if has_free_slot else min(fills.values()) + _FILL_TOLERANCE
+    # Batches that differ by one request count as equal, so that a conversation can stay with its KV.
+    max_fill = 0.0 if has_free_slot else min(fill + 1 / each.batch.num_slots for each, fill in fills.items())
     narrowed = []
     for candidates in classes:
         decodes = tuple(each for each in candidates.decodes if fills.get(each, 0.0) <= max_fill)

@@ -11,13 +11,9 @@ import math
 from collections import OrderedDict
 from dataclasses import dataclass, field, replace
 
-from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.demand import MAX_LOOKUP_AGE_SECONDS, MIN_HIT_RATIO, Demand
 from kvferry.router.scheduling.forecast import PrefillPlan
-from kvferry.router.scheduling.policy import MIN_HIT_RATIO
 
-_MAX_PREFIXES = 1024
-# A copy counts for this long after the last prefill that relied on it. Later, it may have been evicted.
-_KEPT_SECONDS = 10.0
 # Hits count tokens while hashes cover bytes, so a prefix is identified by a hash of most of it, and by its length.
 _HASHED_SHARE = 0.8
 _LENGTH_TOLERANCE = 0.02
@@ -30,7 +26,7 @@ class _Prefix:
 
 
 class RecentCopies:
-    """The copies that one router has caused."""
+    """The copies that one router has caused. Like a lookup, each counts for a few seconds after its last use."""
 
     def __init__(self) -> None:
         self._prefixes: OrderedDict[int, _Prefix] = OrderedDict()
@@ -46,11 +42,9 @@ class RecentCopies:
             return
         prefix = self._find(demand, best) or _Prefix(_measure(demand, best))
         prefix.cached_until = {each: end for each, end in prefix.cached_until.items() if end > now}
-        prefix.cached_until[name] = now + plan.seconds + _KEPT_SECONDS
+        prefix.cached_until[name] = now + plan.seconds + MAX_LOOKUP_AGE_SECONDS
         self._prefixes[keys[-1]] = prefix
         self._prefixes.move_to_end(keys[-1])
-        if len(self._prefixes) > _MAX_PREFIXES:
-            self._prefixes.popitem(last=False)
 
     def apply(self, demand: Demand, now: float) -> Demand:
         """Return the demand with its longest hit on each instance that has recently been sent that prefix."""

@@ -10,31 +10,18 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from kvferry.router.estimates.fits import MIN_CLEAR_RATIO
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.forecast import MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
-from kvferry.router.scheduling.recalls import MIN_RECALL_SECONDS
+from kvferry.router.scheduling.forecast import MAX_BUSY_SHARE, MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
 from kvferry.router.scheduling.terms import Terms
 
 # A response that has run for a while is less likely to be a short one, so a stall costs it this part of what it did at first.
 STALL_WEIGHT = 0.33
-# With fixed roles, a TPOT objective already bars the stalls that would break it. The others then cost this part as much.
-_ALLOWED_STALL_WEIGHT = 0.5
-# A second of prefill costs later prompts one second, and this many more on an instance of a fixed role that is always busy.
-_BUSY_WEIGHT = 2.0
 # Under a TPOT objective, a young response bars all prompts from its instance. Mixing then costs this many times as much.
 _OBJECTIVE_WEIGHT = 8.0
-# A second's worth of copied prefix costs the first in an idle pool, and the second more as the pool nears saturation.
-_MIN_COPY_WEIGHT = 1.0
-_COPY_WEIGHT = 20.0
-# The same for a prefix that is sent although another decode instance caches it.
+# The cost of sending a prefix that another decode instance caches, for each second that it takes to compute.
 _DECODE_COPY_WEIGHT = 0.1
 _WIRE_WEIGHT = 4.0
-# An instance is underused if it has been busy for less than this part of the time of the one that caches the prefix.
-_UNDERUSED = 0.6
-# No request waits longer than this so that an idle instance stays free for later prompts, or keeps its cached prefixes.
-_MAX_IDLE_SECONDS = 3.0
-# The part of its TTFT that a request saves where its prefix was prefetched. An equal hit elsewhere may be on disk.
-_PREFETCH_CREDIT = 0.1
 
 
 class PrefillLoad(NamedTuple):
@@ -66,8 +53,13 @@ def measure_exposure(busy_share: float, num_others: float, load: PrefillLoad) ->
 
 
 def weigh_later_prompts(busy_share: float, load: PrefillLoad) -> float:
-    """Return the extra wait of later prompts for each second of a prefill. In a pool, it pays to keep a few instances busy."""
-    return 0.0 if load.is_pooled else _BUSY_WEIGHT * busy_share
+    """Return the wait of later prompts for each second of a prefill. In a pool, it pays to keep a few instances busy."""
+    return 1.0 if load.is_pooled else _predict_busy_period(busy_share)
+
+
+def _predict_busy_period(busy_share: float) -> float:
+    """Return for how long a queue stays busy because of one more second of work, since other work arrives meanwhile."""
+    return 1 / (1 - min(busy_share, MAX_BUSY_SHARE))
 
 
 class Pricing:
@@ -99,14 +91,12 @@ class Pricing:
         self._prefill_hit = forecast.get_hit_ratio(self._holder)
         self._decode_holder = max(decodes, key=forecast.get_hit_ratio)
         self._decode_hit = forecast.get_hit_ratio(self._decode_holder)
-        max_price = _MAX_IDLE_SECONDS / measure_exposure(1.0, 0, load)
-        self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
+        self._exposure_price = forecast.response.stall_price * forecast.profile.stall_seconds.value
         self._exposure_price *= min(1.0, _count_arrivals(forecast, load)) * load.crowding
-        self._stall_weight = STALL_WEIGHT
+        # With fixed roles, an objective already bars the stalls that matter, and decode instances should use their slack.
+        self._stall_weight = 0.0 if has_objective and not load.is_pooled else STALL_WEIGHT
         if has_objective:
             self._exposure_price *= _OBJECTIVE_WEIGHT
-        if has_objective and not load.is_pooled:
-            self._stall_weight *= _ALLOWED_STALL_WEIGHT
         self._streams: dict[Record, tuple[float, float, float]] = {}
         self._prefills: dict[PrefillPlan, tuple[float, float, float, float]] = {}
         self._evictions: dict[Record, float] = {}
@@ -116,7 +106,6 @@ class Pricing:
         plan = option.plan
         decode = option.decode
         outlook = forecast.assess(decode)
-        ttft = option.ttft
         tpot, batch, mixing = self._streams.get(decode) or self.price_stream(decode, outlook)
         stall, compute, copy, spreading = self._price_prefill(plan)
         missed = self._decode_hit and self._decode_hit - forecast.get_hit_ratio(decode)
@@ -133,9 +122,7 @@ class Pricing:
                 transfer += _WIRE_WEIGHT * outlook.room_wait
             if missed > 0 and self._is_batch_underused(decode, missed):
                 spreading -= decode_copy + (wire_cost + option.transfer) * missed / (1 - forecast.get_hit_ratio(decode))
-        if plan.record.instance.name == forecast.demand.prefetched_at:
-            ttft -= _PREFETCH_CREDIT * ttft
-        return Terms(ttft, tpot, batch, mixing, stall, compute, copy, spreading, transfer, eviction)
+        return Terms(option.ttft, tpot, batch, mixing, stall, compute, copy, spreading, transfer, eviction)
 
     def rank_plan(self, plan: PrefillPlan) -> float:
         """Return the part of an option's cost that does not depend on its decode instance."""
@@ -171,7 +158,7 @@ class Pricing:
         # A request slows the others on its rank as much as they slow it.
         request_cost = 2 * forecast.response.tpot_price * forecast.assess(option.decode).added_tpot * option.decode.num_ranks
         queued_cost = request_cost if record is option.decode else forecast.profile.prefill_seconds.value
-        prefill_miss = self._cold_seconds * (2 + _BUSY_WEIGHT * record.backlog.get_utilization(forecast.now))
+        prefill_miss = self._cold_seconds * (1 + _predict_busy_period(record.backlog.get_utilization(forecast.now)))
         decode_miss = self._cold_seconds * _DECODE_COPY_WEIGHT
         return _divide_capped(prefill_miss, queued_cost), _divide_capped(decode_miss, request_cost)
 
@@ -190,24 +177,18 @@ class Pricing:
             # Data-parallel ranks step together, so a prefill stalls them all. Those that prefill meanwhile share the blame.
             num_prefilling = 1 + (record.num_ranks - 1) * outlook.busy_share
             stall = self._stall_weight * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
-        compute_weight = 1 + weigh_later_prompts(backlog.get_utilization(forecast.now), self._load)
+        compute_weight = weigh_later_prompts(backlog.get_utilization(forecast.now), self._load)
         copy = 0.0
         spreading = 0.0
         own_hit = max(forecast.get_hit_ratio(record), forecast.demand.stored_ratios.get(record.instance.name, 0.0))
         if own_hit < self._prefill_hit:
             copied_seconds = (self._prefill_hit - own_hit) * forecast.profile.prefill_reuse.value * self._cold_seconds
             if not self._relieves_holder(record):
-                copy = (_MIN_COPY_WEIGHT + _COPY_WEIGHT * self._load.busy_share**3) * copied_seconds
-            at_holder = self._at_holder
-            if plan.queue <= 0 < at_holder.queue:
-                extra_seconds = max(0.0, plan.compute - at_holder.compute)
+                copy = _predict_busy_period(self._load.busy_share) * copied_seconds
+            if plan.queue <= 0 < self._at_holder.queue and self._is_worth_spreading(record, copied_seconds):
+                extra_seconds = max(0.0, plan.compute - self._at_holder.compute)
                 others_cost = copy + compute_weight * extra_seconds + _WIRE_WEIGHT * plan.fetch
-                if self._is_worth_spreading(record, copied_seconds):
-                    spreading = -(others_cost + extra_seconds + plan.fetch)
-                elif not record.load and record.instance.role.decodes:
-                    would_be_recalled = record.duty and plan.seconds + MIN_RECALL_SECONDS < at_holder.seconds
-                    eviction = self._price_eviction(record)
-                    spreading = -others_cost - eviction if would_be_recalled else min(0.0, _MAX_IDLE_SECONDS - copy - eviction)
+                spreading = -(others_cost + extra_seconds + plan.fetch)
         terms = self._prefills[plan] = stall, compute_weight * seconds, copy, spreading
         return terms
 
@@ -228,7 +209,7 @@ class Pricing:
         forecast = self._forecast
         holder = self._decode_holder
         num_at_holder = forecast.assess(holder).num_others / holder.num_ranks - 1 - forecast.weigh_decode_hit() * missed
-        return forecast.assess(record).num_others / record.num_ranks < _UNDERUSED * num_at_holder
+        return MIN_CLEAR_RATIO * forecast.assess(record).num_others / record.num_ranks < num_at_holder
 
     def _is_worth_spreading(self, record: Record, copied_seconds: float) -> bool:
         """Return whether the waiting at the prefix's holder has paid for a copy on an underused instance.
@@ -239,7 +220,7 @@ class Pricing:
         holder = self._holder.backlog
         if holder.activity.get_waited_seconds(now) < 2 * copied_seconds:
             return False
-        return record.backlog.activity.get_busy_seconds(now) < _UNDERUSED * holder.activity.get_busy_seconds(now)
+        return MIN_CLEAR_RATIO * record.backlog.activity.get_busy_seconds(now) < holder.activity.get_busy_seconds(now)
 
 
 def _count_arrivals(forecast: Forecast, load: PrefillLoad) -> float:

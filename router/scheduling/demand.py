@@ -11,6 +11,9 @@ from kvferry.router.fleet.instances import REFERENCE
 
 __all__ = ["Demand", "Failures"]
 
+# A smaller hit counts as a miss. Otherwise the first instance to cache a common system prompt would attract nearly all requests.
+MIN_HIT_RATIO = 0.3
+
 MAX_LOOKUP_AGE_SECONDS = 5.0
 """Stores report no evictions to routers, so a request that has queued for this long has its stored prefix looked up again."""
 

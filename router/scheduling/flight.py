@@ -18,8 +18,6 @@ __all__ = ["Flight", "Progress"]
 
 # The longest pause of a stream that moves. After that, its client gets what the source has generated meanwhile.
 MOVE_SECONDS = 4.0
-# A request whose prefill ends within this time always counts in full on its decode instance.
-_MIN_DISTANT_SECONDS = 1.0
 # Progress on a response that does not stream shows only at its end, or in a report, which may lag by this much.
 _REPORT_LAG_SECONDS = 0.5
 
@@ -295,7 +293,7 @@ class Flight:
         """Return the part of its wait for a remote prefill during which its decode instance can serve others in its place."""
         if self.prefill is self.decode:
             return 0.0
-        response_seconds = max(_MIN_DISTANT_SECONDS, self._profile.fixed_step_seconds * self._response.num_tokens)
+        response_seconds = self._profile.fixed_step_seconds * self._response.num_tokens
         return 1 - response_seconds / max(response_seconds, self.prediction.plan.seconds)
 
     def _expect_progress(self, record: Record, due_at: float, *, is_seen: bool) -> None:

@@ -21,7 +21,7 @@ _TOKENS_PER_REQUEST = 16_000
 MAX_HIT_WEIGHT = 8.0
 TOKENS_PER_MEDIUM = 1024
 # Steps go on between the chunks of prompts, so prefills take at most this part of a response's time.
-_MAX_BUSY_SHARE = 0.9
+MAX_BUSY_SHARE = 0.9
 # Until a hand-off has been reported, KV is assumed to take this part of the time to compute it.
 _UNKNOWN_WIRE_SHARE = 0.15
 
@@ -305,7 +305,7 @@ class Forecast:
         slowdown = backlog.get_step_slowdown(self.now)
         step = slowdown * profile.predict_step(num_sequences / num_batches, context / num_batches)
         step_before = slowdown * profile.predict_step(num_others / num_batches, (context - own_context) / num_batches)
-        busy_share = min(backlog.get_utilization(self.now), _MAX_BUSY_SHARE) if backlog.total_prefill_seconds else 0.0
+        busy_share = min(backlog.get_utilization(self.now), MAX_BUSY_SHARE) if backlog.total_prefill_seconds else 0.0
         tokens_per_step = profile.tokens_per_step.value * (1 - busy_share)
 
         num_known = occupancy.num_sequences - backlog.num_foreign

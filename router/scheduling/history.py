@@ -16,7 +16,6 @@ __all__ = ["RoutingHistory", "hash_prefixes"]
 MIN_FULL_HIT_RATIO = 7 / 8
 _MIN_STEP_BYTES = 64
 _MAX_INSTANCES_PER_PREFIX = 16
-_MAX_COPIED_BYTES = 64 << 10  # Copying a short slice is faster than creating a view of it.
 
 _Prefix = tuple[int, float]
 _ENDS = list(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, end // 8)))
@@ -35,7 +34,7 @@ def hash_prefixes(scope: Hashable, prompt: bytes | memoryview) -> list[_Prefix]:
     """
     key = seed_scope(scope)
     size = len(prompt)
-    text = prompt if size <= _MAX_COPIED_BYTES else memoryview(prompt)
+    text = memoryview(prompt)
     return [(key := xxh3_64_intdigest(text[step], key), end / size) for step, end in _STEPS[: bisect_right(_ENDS, size) - 1]]
 
 

@@ -20,13 +20,9 @@ __all__ = ["Index"]
 
 log = logging.getLogger(__name__)
 
-# Lookup timeout per 512 blocks. The p99 latency of Redis for that size is 5 to 9 ms
-# (`kvferry bench directory`).
+# The p99 latency of Redis for 512 blocks, which no lookup exceeds, is 5 to 9 ms (`kvferry bench directory`).
 _LOOKUP_SECONDS = 0.05
-_LOOKUP_BLOCKS = 512
-# A prompt with at most this many blocks has all of its keys looked up.
-_MAX_KEYS = 256
-# A longer prompt is sampled. Its hit is underestimated by at most these fractions of the uncached rest and of the whole prompt.
+# A long prompt is sampled. Its hit is underestimated by at most these fractions of the uncached rest and of the whole prompt.
 _MAX_ERROR_OF_REST = 1 / 16
 _MAX_ERROR_OF_PROMPT = 1 / 64
 _PAUSE_SECONDS = 5.0
@@ -61,12 +57,11 @@ class Index:
             return {}
         lengths = add_anchors(keys, _choose_lengths(len(keys)))
         sample = [keys[length - 1] for length in lengths[1:]]
-        seconds = _LOOKUP_SECONDS * max(1, len(sample) / _LOOKUP_BLOCKS)
         try:
             lookup = self._directory.locate(sample)
-            replicas = await (_limit(lookup, seconds) if self._may_hang else lookup)
+            replicas = await (_limit(lookup, _LOOKUP_SECONDS) if self._may_hang else lookup)
         except TimeoutError:
-            self._pause(f"the lookup of {len(sample)} blocks timed out after {seconds:.2g} s")
+            self._pause(f"the lookup of {len(sample)} blocks timed out after {_LOOKUP_SECONDS:.2g} s")
         except KvferryError as error:
             self._pause(redact(str(error)))
         else:
@@ -83,9 +78,7 @@ class Index:
 
 def _choose_lengths(num_keys: int) -> Sequence[int]:
     """Return the lengths of the prefixes to look up, from 0 to all. They are dense at the end, where most hits end."""
-    if num_keys <= _MAX_KEYS:
-        return range(num_keys + 1)
-    max_step = int(num_keys * _MAX_ERROR_OF_PROMPT)
+    max_step = max(1, int(num_keys * _MAX_ERROR_OF_PROMPT))
     lengths = []
     length = num_keys
     while length > 0:

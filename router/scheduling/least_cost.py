@@ -9,13 +9,7 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.bounds import (
-    awaits_first_handoff,
-    list_needlessly_full,
-    list_needlessly_queued,
-    may_bypass_flood,
-    risks_objective,
-)
+from kvferry.router.scheduling.bounds import list_needlessly_full, may_bypass_flood, risks_objective
 from kvferry.router.scheduling.cost import Pricing
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
@@ -75,14 +69,19 @@ class LeastCost(PlacementPolicy):
         options = self._list_options(candidates, forecast, shortlists)
         if not options:
             return None
-        options.sort(key=lambda each: (each.num_breaches, each.cost + self._draw_jitter(each, rng)))
+        options.sort(key=lambda each: (each.num_breaches, each.cost + self._draw_jitter(each, demand, rng)))
         best, *others = (Prediction(*each.prediction[:-1], each.terms) for each in options[: 1 + _NUM_RUNNERS_UP])
         fetch = _may_fetch(best.plan, forecast)
         return Choice(best.plan.record, best.decode, fetch, options[0].cost, others, self._explain(options), best)
 
-    def _draw_jitter(self, option: Option, rng: Rng) -> float:
-        """Return a tie-breaker in seconds. It favors the emptier cache, where a conversation has more room to grow."""
-        return self.jitter * option.terms.ttft * (rng.random() + option.prediction.plan.record.cache_fill)
+    def _draw_jitter(self, option: Option, demand: Demand, rng: Rng) -> float:
+        """Return a tie-breaker in seconds. It favors the emptier cache, where a conversation has more room to grow.
+
+        The instance that has prefetched the prefix wins a tie, because an equal hit elsewhere may be on disk.
+        """
+        record = option.prediction.plan.record
+        rank = -1.0 if record.instance.name == demand.prefetched_at else rng.random() + record.cache_fill
+        return self.jitter * option.terms.ttft * rank
 
     def has_warmed_up(self, profile: Profile) -> bool:
         needed = self.num_warmup_requests
@@ -110,8 +109,7 @@ class LeastCost(PlacementPolicy):
         decodes = list(dict.fromkeys(shortlists.decodes + pooled))
         full = list_needlessly_full(decodes, forecast)
         decodes = [each for each in decodes if each not in full]
-        queued = list_needlessly_queued(shortlists.prefills + decodes, forecast)
-        hosts = [each for each in decodes if each not in queued and self._may_serve_alone(each, candidates, forecast)]
+        hosts = [each for each in decodes if self._may_serve_alone(each, candidates, forecast)]
         # With an objective, requests queue in order to protect TPOT. Trading TPOT away for them would only lengthen that queue.
         urgency = 1.0 if self.tpot_objective else 1 + forecast.demand.num_waiting / len(prefills)
         pricing = Pricing(
@@ -129,11 +127,8 @@ class LeastCost(PlacementPolicy):
         senders = [plans[each] for each in shortlists.prefills if candidates.prefills and not each.is_isolated]
         if options:
             senders = [each for each in senders if each.record not in full]
-        if queued:
-            senders = [each for each in senders if each.record not in queued]
         if options and not self.weights:
             senders = _drop_hopeless(senders, min(options, key=_RANK), decodes, pricing)
-        may_be_cautious = bool(options) and not self.tpot_objective
         max_rank = math.inf
         for index, plan in enumerate(sorted(senders, key=pricing.rank_plan)):
             # The second plan is always kept, as a runner-up. Ranks ignore the weights.
@@ -141,8 +136,6 @@ class LeastCost(PlacementPolicy):
                 break
             near = dict.fromkeys(decodes + shortlists.list_near(plan.record))
             receivers = [each for each in near if not (each is plan.record or each.is_isolated or each in full)]
-            if may_be_cautious:
-                receivers = [each for each in receivers if not awaits_first_handoff(plan.record, each, forecast)]
             found = sorted(self._price(plan, receivers, candidates, forecast, pricing), key=_RANK)
             options += found
             if found and not found[0].num_breaches:

@@ -16,9 +16,8 @@ __all__ = ["LeastLoad"]
 
 # A path at half of its usual speed costs this many requests in flight. Excluding it instead could overload the others.
 _DEGRADED_COST = 8.0
-# Bounds the search if the whole fabric is degraded.
-_MAX_DEGRADED_PER_PREFILL = 32
-_MAX_DEGRADED = 512
+# Bounds the search if the whole fabric is degraded: it tries this many decode instances for as many prefill instances.
+_MAX_DEGRADED = 24
 # The instance that has prefetched the prefix gets a bonus of this many requests. Others may have the same hit only on disk.
 _PREFETCH_BONUS = 1.5
 _RANK = itemgetter(0, 1, 2)
@@ -45,10 +44,10 @@ class LeastLoad(PlacementPolicy):
         ranked, decodes = tee(_rank(candidates.decodes, hits, forecast.weigh_decode_hit()))
         first = next(decodes)
         for prefill_cost, _, turn, prefill in _rank(candidates.prefills, prefill_hits, demand.hit_weight):
-            if (prefill_cost + first[0], first[1], turn, first[2]) >= best_rank or num_degraded >= _MAX_DEGRADED:
+            if (prefill_cost + first[0], first[1], turn, first[2]) >= best_rank or num_degraded >= _MAX_DEGRADED**2:
                 break
             ranked, decodes = tee(ranked)
-            limit = num_degraded + _MAX_DEGRADED_PER_PREFILL
+            limit = num_degraded + _MAX_DEGRADED
             for decode_cost, miss, decode_turn, decode in decodes:
                 if (prefill_cost + decode_cost, miss, turn, decode_turn) >= best_rank or num_degraded >= limit:
                     break

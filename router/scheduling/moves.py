@@ -1,6 +1,7 @@
 """Decides which running streams should move to another instance of their pool, by the cost that placed them. Pure.
 
 A move pauses its stream for a KV transfer. That pays if the instance has become overfull or slow, or now mostly prefills.
+Staying must cost clearly more, so that no stream moves back and forth.
 """
 
 from __future__ import annotations
@@ -8,21 +9,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
+from kvferry.router.estimates.fits import MIN_CLEAR_RATIO
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.cost import PrefillLoad, Pricing
 from kvferry.router.scheduling.demand import Demand
+from kvferry.router.scheduling.flight import MOVE_SECONDS
 from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.router.scheduling.shortlists import Shortlists
 
 # The streams that one router tries to move off an instance between two of its reports. It also stops once as many stay.
 _MAX_MOVES = 8
-# Staying must cost this many times as much, so that no stream moves back and forth.
-_MIN_GAIN = 1.5
-# A move takes about this many steps besides its transfer. It is not worth that near a stream's end.
+# A move takes about this many steps besides its transfer.
 _PAUSE_STEPS = 8
-_MIN_TOKENS_LEFT = 4 * _PAUSE_STEPS
-_MAX_TRANSFER_SECONDS = 1.0
 
 
 class Round:
@@ -80,7 +79,7 @@ class Round:
         if self._num_preempted > 0:
             self._num_preempted -= demand.num_samples
             return None
-        if num_left < _MIN_TOKENS_LEFT:
+        if num_left <= MIN_CLEAR_RATIO * _PAUSE_STEPS:
             return None
         forecast = self._create_forecast(demand, now)
         forecast.num_tokens = max(1, num_tokens)
@@ -106,7 +105,7 @@ class Round:
         for target in targets:
             there = forecast.assess(target)
             cost = share_left * sum(pricing.price_stream(target, there)) + target.batch.predict_delay(now)
-            if there.room_wait or target.batch.num_reported > target.batch.num_running or _MIN_GAIN * cost >= staying:
+            if there.room_wait or target.batch.num_reported > target.batch.num_running or MIN_CLEAR_RATIO * cost >= staying:
                 continue
             wire = forecast.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
             if not num_bytes:
@@ -114,7 +113,7 @@ class Round:
             wire += max(0.0, target.backlog.receiving_until - now, self._sending_until - now)
             self._wire_seconds[target] = wire
             cost += stall_price * (there.queue + wire + _PAUSE_STEPS * there.step)
-            if wire <= _MAX_TRANSFER_SECONDS and _MIN_GAIN * cost < staying:
+            if MIN_CLEAR_RATIO * wire < MOVE_SECONDS and MIN_CLEAR_RATIO * cost < staying:
                 costs[target] = cost
         return sorted(costs, key=costs.__getitem__)
 

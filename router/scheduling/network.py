@@ -12,31 +12,21 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
-from kvferry.router.estimates.fits import Ratio
+from kvferry.router.estimates.fits import EXPIRY_SECONDS, Ratio
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.links.health import LinkHealth
 
 __all__ = ["Network", "Transfer"]
 
 _INITIAL_BYTES_PER_SECOND = 10e9
-# Without recent hand-offs within a domain, they are assumed to be this many times as fast as others, so that they get tried.
-_INITIAL_NVLINK_SPEEDUP = 4.0
-# If they are not even this many times as fast, they probably go through the NICs.
-_MIN_NVLINK_SPEEDUP = 2.0
+# Hand-offs within a domain are assumed to be this many times as fast as others. Slower ones probably go through the NICs.
+_NVLINK_SPEEDUP = 2.0
 _QUANTILE = 0.75
+# A link is avoided for a minute once it counts as slow, so one sample must not decide that.
 _MIN_SAMPLES = 2
-_NUM_LINK_SAMPLES = 12
-_NUM_FLEET_SAMPLES = 64
-# A link that is avoided yields no samples, so after this time it is assumed to be typical again.
-_EXPIRY_SECONDS = 60.0
+_NUM_SAMPLES = 16
 # A link explains a transfer's rate if the transfer reached this fraction of its share of that link.
 _EXPLAINED = 0.7
-# Latency dominates transfers below this fraction of the mean size.
-_MIN_RELATIVE_SIZE = 0.25
-# An unreported transfer probably still runs until it is overdue by this multiple of its time. After that, its report is lost.
-_MAX_OVERDUE = 4.0
-# A link that has not been measured may be many times slower than assumed, so there a transfer may be overdue by this too.
-_MAX_UNMEASURED_OVERDUE_SECONDS = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -54,11 +44,11 @@ class _Capacity:
 
     __slots__ = ("_samples", "expires_at", "sampled_at", "value")
 
-    def __init__(self, num_samples: int) -> None:
+    def __init__(self) -> None:
         self.value = _INITIAL_BYTES_PER_SECOND
         self.expires_at = -math.inf
         self.sampled_at = -math.inf
-        self._samples: deque[float] = deque(maxlen=num_samples)
+        self._samples: deque[float] = deque(maxlen=_NUM_SAMPLES)
 
     def restart(self, value: float) -> None:
         self.value = value
@@ -71,17 +61,17 @@ class _Capacity:
         if now > self.expires_at:
             self.value = max(self.value, sample)  # The link may have recovered.
         if len(self._samples) >= _MIN_SAMPLES:
-            self.expires_at = now + _EXPIRY_SECONDS
+            self.expires_at = now + EXPIRY_SECONDS
 
 
 class _Link:
     __slots__ = ("finished", "open", "own", "typical")
 
     def __init__(self, typical: _Capacity) -> None:
-        self.own = _Capacity(_NUM_LINK_SAMPLES)
+        self.own = _Capacity()
         self.typical = typical
         self.open: dict[Transfer, None] = {}
-        self.finished: deque[Transfer] = deque(maxlen=16)
+        self.finished: deque[Transfer] = deque(maxlen=_NUM_SAMPLES)
 
     def get_capacity(self, now: float) -> float:
         return self.own.value if now < self.own.expires_at else self.typical.value
@@ -97,7 +87,7 @@ class _Links(dict[str, tuple[_Link, _Link]]):
     """The outgoing and the incoming link of each instance or rack, created on first use."""
 
     def __init__(self) -> None:
-        self.typical = _Capacity(_NUM_FLEET_SAMPLES)
+        self.typical = _Capacity()
 
     def __missing__(self, name: str) -> tuple[_Link, _Link]:
         return self.setdefault(name, (_Link(self.typical), _Link(self.typical)))
@@ -119,7 +109,7 @@ class Network:
         self._nics = _Links()
         self._uplinks = _Links()
         self._nvlinks = _Links()
-        self._nvlinks.typical.value *= _INITIAL_NVLINK_SPEEDUP
+        self._nvlinks.typical.value *= _NVLINK_SPEEDUP
         self._nvlink_share = Ratio(0.0)
         self._mean_bytes = Ratio(0.0)
         self._min_seconds = math.inf
@@ -129,7 +119,7 @@ class Network:
         health = self.health
         if not (health.senders or health.receivers or health.paths):
             return 1.0
-        is_nvlink_fast = self._nvlinks.typical.value > _MIN_NVLINK_SPEEDUP * self._nics.typical.value
+        is_nvlink_fast = self._nvlinks.typical.value >= _NVLINK_SPEEDUP * self._nics.typical.value
         if is_nvlink_fast and not is_fetch and sender.shares_nvlink(receiver):
             return 1.0
         return health.get_factor(sender.label, receiver.label)
@@ -140,26 +130,16 @@ class Network:
         """Return how long a transfer that begins at ``start`` takes at its share of the tightest link."""
         seconds = 0.0
         for link in self._find_route(sender, receiver, is_fetch=is_fetch):
-            is_measured = now < link.own.expires_at
-            alone = num_bytes / (link.own if is_measured else link.typical).value
+            alone = num_bytes / link.get_capacity(now)
             shared = alone
             end = start + alone
             for other in link.open:
-                if not is_measured and other.start < end and start < other.end + _MAX_UNMEASURED_OVERDUE_SECONDS:
-                    shared += alone
-                elif other.end > start and other.start < end:
+                if other.end > start and other.start < end:
                     rest = other.end - other.start if other.start > start else other.end - start
                     shared += rest if rest < alone else alone  # noqa: FURB136 - min() would double the time of this loop
-                elif 0 < now - other.end < _MAX_OVERDUE * (other.end - other.start):
-                    shared += min(alone, other.end - other.start)
             if shared > seconds:
                 seconds = shared
         return seconds / self.get_health(sender, receiver, is_fetch=is_fetch)
-
-    def is_being_measured(self, sender: Instance, receiver: Instance, now: float) -> bool:
-        """Return whether a path has an open transfer on a link of whose kind none has been measured lately."""
-        route = self._find_route(sender, receiver, is_fetch=False)
-        return any(link.open and now > link.typical.expires_at for link in route)
 
     def predict_typical_seconds(self, num_bytes: float) -> float:
         """Return how long a transfer takes that has typical links to itself."""
@@ -173,7 +153,7 @@ class Network:
     def fade(self, retention: float, now: float) -> None:
         """Let links that were too slow to be used approach their first estimate again, so that they get another try."""
         for typical in (self._nics.typical, self._uplinks.typical):
-            if now > typical.sampled_at + _EXPIRY_SECONDS and typical.value < _INITIAL_BYTES_PER_SECOND:
+            if now > typical.sampled_at + EXPIRY_SECONDS and typical.value < _INITIAL_BYTES_PER_SECOND:
                 typical.restart(typical.value**retention * _INITIAL_BYTES_PER_SECOND ** (1 - retention))
 
     def open(self, sender: Instance, receiver: Instance, start: float, end: float, *, is_fetch: bool = False) -> Transfer:
@@ -197,22 +177,22 @@ class Network:
         transfer.end = end
         self._mean_bytes.add(num_bytes)
         self._min_seconds = min(self._min_seconds, seconds)
-        if transfer.start < end and num_bytes > _MIN_RELATIVE_SIZE * self._mean_bytes.value:
+        # A small transfer that is among the shortest may have measured only latency.
+        is_short = seconds < 2 * self._min_seconds and 2 * num_bytes < self._mean_bytes.value
+        if transfer.start < end and not is_short:
             rate = num_bytes / seconds / transfer.health
             samples = {link: rate * link.measure_concurrency(transfer.start, end, has_queued) for link in transfer.links}
             saturated = [link for link, sample in samples.items() if sample >= _EXPLAINED * link.get_capacity(end)]
-            # A small transfer that is among the shortest may have measured only latency. It cannot single out a link as slow.
-            is_short = seconds < 2 * self._min_seconds and 2 * num_bytes < self._mean_bytes.value
             for link in saturated or transfer.links:
                 link.typical.add(samples[link], end)
-                link.own.add(max(samples[link], link.typical.value) if is_short else samples[link], end)
+                link.own.add(samples[link], end)
         for link in transfer.links:
             link.finished.append(transfer)
         nvlink = self._nvlinks.typical
         is_in_domain = any(link.typical is nvlink for link in transfer.links)
         self._nvlink_share.add(is_in_domain)
         if not is_in_domain and end > nvlink.expires_at:
-            nvlink.value = _INITIAL_NVLINK_SPEEDUP * self._nics.typical.value
+            nvlink.value = _NVLINK_SPEEDUP * self._nics.typical.value
 
     def retain(self, instances: Collection[Instance]) -> None:
         """Forget the links of all other instances and racks."""

@@ -8,6 +8,7 @@ from importlib.metadata import entry_points
 
 from kvferry.config import Placement
 from kvferry.errors import ConfigError
+from kvferry.router.estimates.fits import NUM_SETTLING_SAMPLES
 from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
@@ -18,7 +19,6 @@ log = logging.getLogger(__name__)
 
 _GROUP = "kvferry.placement"
 _LOG_INTERVAL_SECONDS = 60.0
-_NUM_WARMUP_REQUESTS = 32
 
 
 def create_policy(placement: Placement, plugin: str = "", tpot_objective: float = 0.0) -> PlacementPolicy:
@@ -39,7 +39,7 @@ def create_policy(placement: Placement, plugin: str = "", tpot_objective: float 
 
 def _create_builtin(placement: Placement, tpot_objective: float) -> PlacementPolicy:
     if placement is Placement.AUTO:
-        return LeastCost(tpot_objective, prefills_on_decodes=tpot_objective > 0, num_warmup_requests=_NUM_WARMUP_REQUESTS)
+        return LeastCost(tpot_objective, prefills_on_decodes=tpot_objective > 0, num_warmup_requests=NUM_SETTLING_SAMPLES)
     return LeastCost(tpot_objective, has_duties=False) if placement is Placement.JOINT else LeastLoad()
 
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.candidates import Candidates
-from kvferry.router.scheduling.demand import Demand, Failures
+from kvferry.router.scheduling.demand import MIN_HIT_RATIO, Demand, Failures
 from kvferry.router.scheduling.flight import Flight, Progress
 from kvferry.router.scheduling.forecast import Forecast, Prediction
 
@@ -24,9 +24,6 @@ __all__ = [
     "Progress",
     "Rng",
 ]
-
-# A smaller hit counts as a miss. Otherwise the first instance to cache a common system prompt would attract nearly all requests.
-MIN_HIT_RATIO = 0.3
 
 
 class Rng(Protocol):

@@ -6,29 +6,22 @@ has not started has nothing to lose but its cached prefix, so it restarts where 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.flight import MOVE_SECONDS, Flight, Progress
+from kvferry.router.scheduling.flight import Flight, Progress
 from kvferry.router.scheduling.forecast import Forecast
 from kvferry.router.scheduling.occupancy import count_adapters
 
-# A target gets only the work that lasts until the next report, by when other instances may be idle too. Brief prompts
-# hardly add to that, and keep it busy if the others turn out to load their prefixes.
-_MAX_TARGET_QUEUE_SECONDS = 2.0
 # A recall must save this much. A report may also not yet include a request that is younger.
 MIN_RECALL_SECONDS = 1.0
 # Another router's request is seen up to this late. Each router would otherwise take its own for the one that runs.
 _MIRROR_SECONDS = 0.05
 # The requests that one router prices after one report of an instance.
 _MAX_REQUESTS = 64
-# An engine names a waiting request up to two reports after its arrival. Until then, a wrong guess loses little output.
+# An engine names a waiting request up to two reports after its arrival. Among younger ones, the router must guess which run.
 _UNNAMED_SECONDS = 5.0
-# A request that has waited this long for a slot may also go to a busy instance, whose responses it then stalls. Among younger
-# ones, the router cannot tell which already run.
-_MAX_SLOT_WAIT_SECONDS = 5.0
 
 
 class Recalls:
@@ -53,7 +46,7 @@ class Recalls:
         """Recall requests from ``source``, which has just reported its batch, to the idle ones of its pool's ``members``.
 
         If a recall ``may_stall`` other responses, those with free slots also take requests from a batch that is full or
-        stands still. Those that only await moves take them from any queue.
+        stands still.
         """
         waiting = self._list_waiting(source, now)
         for flight in waiting[-_MAX_REQUESTS:]:
@@ -62,9 +55,8 @@ class Recalls:
         idle = [each for each in members if _is_idle(each, now)] if waiting else []
         spare = []
         is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
-        if waiting and may_stall:
-            spare = [each for each in members if is_blocked or self._only_awaits_moves(each, now)]
-            spare = [each for each in spare if _has_free_slot(each, now) and each not in idle]
+        if waiting and may_stall and is_blocked:
+            spare = [each for each in members if _has_free_slot(each, now) and each not in idle]
         later_seconds = 0.0
         num_priced = 0
         for flight in waiting:
@@ -75,11 +67,6 @@ class Recalls:
                 has_left = target is not None and flight.recall(target)
             if not has_left and not flight.is_prefilled:
                 later_seconds += flight.queued_seconds
-
-    def _only_awaits_moves(self, record: Record, now: float) -> bool:
-        """Return whether an instance's only responses are still on their way, which takes seconds if their source is slow."""
-        num_moving = sum(_may_be_moving(each, now) for each in self._flights.get(record, ()))
-        return record.load == num_moving and not record.backlog.num_foreign
 
     def _list_waiting(self, source: Record, now: float) -> list[Flight]:
         """Return the flights in an engine's queue, the last first. For most of them, the engine says only how many there are."""
@@ -114,13 +101,13 @@ class Recalls:
         # An instance keeps a prompt's KV until the receiver has room, and may have none left for anything else meanwhile.
         if may_return and not flight.prefill.batch.num_running:
             return flight.prefill
-        if now < _get_arrival(flight) + _MAX_SLOT_WAIT_SECONDS:
+        if now < _get_arrival(flight) + _UNNAMED_SECONDS:  # A wrong guess would also stall a busy instance's responses.
             spare = ()
         if not (idle or spare):
             return None
         forecast = self._create_forecast(flight, now)
         targets = [*idle, *filter(forecast.has_room, spare)]
-        staying = _predict_staying(flight, forecast, later_seconds, self._predict_transfer(flight, forecast))
+        staying = _predict_staying(flight, forecast, later_seconds)
         tpot = forecast.assess_member(flight.decode).tpot
         seconds = {}
         for target in targets:
@@ -135,20 +122,6 @@ class Recalls:
             seconds[flight.prefill] = sender.queue + sender.room_wait + slower_tpot * forecast.response.num_tokens
         best = min(seconds, key=seconds.__getitem__, default=None)
         return best if best and seconds[best] + MIN_RECALL_SECONDS < staying else None
-
-    def _predict_transfer(self, flight: Flight, forecast: Forecast) -> float:
-        """Return the time of a request's hand-off. Until one has been reported, those that are overdue show a slow network."""
-        if not flight.holds_prefill or forecast.profile.kv_bytes_per_token.value:
-            return flight.prediction.transfer
-        receiver = flight.decode
-        seconds = forecast.guess_wire_seconds(flight.prefill, receiver)
-        if not _only_loads(receiver):
-            return seconds
-        for other in self._flights.get(receiver, ()):
-            if other.decode is receiver and _awaits_kv(other, forecast.now):
-                seconds_per_token = (forecast.now - other.times[Progress.PREFILL_DONE]) / other.num_tokens
-                seconds = max(seconds, seconds_per_token * forecast.count_sent(receiver))
-        return seconds
 
 
 def _get_arrival(flight: Flight) -> float:
@@ -187,17 +160,8 @@ def _estimate_queued_at(flight: Flight) -> float:
     return queued_at - _MIRROR_SECONDS if flight.is_mirrored else queued_at
 
 
-def _may_be_moving(flight: Flight, now: float) -> bool:
-    """The end of a move shows only in a stream's next token, so the time limit must decide for other responses."""
-    return bool(flight.demand.only) and now <= flight.times[Progress.DISPATCHED] + MOVE_SECONDS
-
-
 def _is_unclaimed(flight: Flight, now: float) -> bool:
     return flight.is_prefilled and now > _get_arrival(flight) + MIN_RECALL_SECONDS
-
-
-def _awaits_kv(flight: Flight, now: float) -> bool:
-    return flight.demand.streams and Progress.FIRST_TOKEN not in flight.times and _is_unclaimed(flight, now)
 
 
 def _is_prefilling(flight: Flight, now: float) -> bool:
@@ -211,7 +175,7 @@ def _lacks_adapter_slot(flight: Flight) -> bool:
     return flight.demand.model in host.batch.waiting_adapters and count_adapters(host) > host.batch.max_adapters
 
 
-def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float, transfer: float) -> float:
+def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -> float:
     """Return the time to a waiting request's first token. The longer it is overdue, the longer it is likely to go on waiting."""
     here = forecast.assess_member(flight.host)
     waited = forecast.now - _get_arrival(flight)
@@ -231,8 +195,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float, t
     overdue = waited - flight.prediction.plan.queue
     if ahead < 0:  # The prompts ahead should have ended, so their prediction says nothing more.
         overdue = max(overdue, min(waited, -ahead), waited / 2)
-        overdue *= max(1.0, flight.host.backlog.get_slowdown(forecast.now))  # They are late because it has become slow.
-    return compute + transfer + max(room_wait, ahead, overdue) + standstill
+    return compute + flight.prediction.transfer + max(room_wait, ahead, overdue) + standstill
 
 
 def _predict_going(target: Record, forecast: Forecast) -> float:
@@ -241,8 +204,6 @@ def _predict_going(target: Record, forecast: Forecast) -> float:
     is_first = _is_idle(target, forecast.now)
     if is_first:
         plan = plan._replace(queue=0.0)
-    elif plan.queue > _MAX_TARGET_QUEUE_SECONDS and plan.compute > forecast.profile.brief_prefill_seconds:
-        return math.inf
     plan = min(plan, forecast.plan_fetch(plan) or plan, key=attrgetter("seconds"))
     return plan.seconds if is_first else forecast.predict(plan, target).ttft
 
@@ -259,12 +220,4 @@ def _is_idle(record: Record, now: float) -> bool:
     """Return whether a pooled instance has no work, except for requests whose KV is still elsewhere."""
     backlog = record.backlog
     has_work = backlog.num_prefills or backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
-    return _is_usable(record, now) and (not has_work or _only_loads(record))
-
-
-def _only_loads(record: Record) -> bool:
-    """Return whether all of an instance's requests waited for a hand-off or a stored prefix in its last report."""
-    batch = record.batch
-    if batch.num_running or batch.num_waiting or record.backlog.has_prefill_since(batch.reported_at):
-        return False
-    return batch.num_reported >= max(1, record.backlog.num_prefills)
+    return _is_usable(record, now) and not has_work

@@ -54,7 +54,7 @@ class Scheduler:
         self.registry = registry
         self.policy = policy or _DEFAULT
         self.network = Network()
-        self.residency = Residency()
+        self.residency = Residency(registry)
         self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._copies = RecentCopies()
@@ -130,19 +130,8 @@ class Scheduler:
             self.get_profile(records[-1].instance).reuse.add(prefixes, num_tokens, caches, now)
 
     def drop_evicted(self, hits: Mapping[str, float], prefixes: Prefixes, with_stores: Collection[str] = ()) -> dict[str, float]:
-        """Return the routing history's hits without the parts that later prompts have pushed out of full caches.
-
-        The instances ``with_stores`` keep their hits, because a store may have on disk what has left its memory.
-        """
-        kept = {}
-        for name, ratio in hits.items():
-            record = self.registry.records.get(name)
-            max_ratio = 1.0
-            if record and record.cache_fill == 1 and name not in with_stores:
-                max_ratio = record.cache.match(prefixes, record.backlog.max_cached_tokens)
-            if max_ratio:
-                kept[name] = min(ratio, max_ratio)
-        return kept
+        """Return the routing history's hits without the parts that have probably been evicted."""
+        return self.residency.drop_evicted(hits, prefixes, with_stores)
 
     def note_chosen(self, record: Record) -> None:
         """Record that a router has sent a request to an instance."""
@@ -221,7 +210,6 @@ class Scheduler:
         """Forget the links and models of instances that have left."""
         instances = [record.instance for record in self.registry.records.values()]
         self.network.retain(instances)
-        self.residency.retain(self.registry.records)
         self._profiles = {key: self._profiles[key] for key in map(_get_pool, instances) if key in self._profiles}
 
     def _choose(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> tuple[Choice, Forecast, bool] | None:
@@ -284,10 +272,6 @@ class Scheduler:
             is_mirrored=is_mirrored,
         )
         flight.start(now)
-        if not flight.demand.num_media:
-            self.residency.add_text(flight)
-        elif not is_mirrored:  # Otherwise its hashes arrive separately.
-            self.residency.add_media(flight, flight.demand.prefixes)
         if Role.BOTH in (flight.pair.prefill.role, flight.pair.decode.role):
             self._recalls.add(flight)
         return flight
@@ -295,8 +279,6 @@ class Scheduler:
     def _observe(self, progress: Progress, flight: Flight, now: float) -> None:
         if progress is Progress.FIRST_TOKEN or progress is Progress.FINISHED:
             self._recalls.remove(flight)
-        if flight.demand.num_media:
-            self.residency.observe(progress, flight)
         if not flight.is_mirrored:
             self.policy.observe(progress, flight, now)
 

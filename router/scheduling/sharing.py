@@ -17,7 +17,7 @@ from kvferry.common.supervisor import restarting, surviving
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.router.scheduling.peers.messages import Batch, Route
-from kvferry.router.scheduling.peers.mirror import HEARTBEAT_SECONDS, Mirror
+from kvferry.router.scheduling.peers.mirror import HEARTBEAT_SECONDS, MAX_LATE_SECONDS, Mirror
 from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.router.shared.cipher import Cipher
@@ -26,7 +26,6 @@ from kvferry.router.shared.streams import Pump, Stream
 
 _DECODER = msgspec.msgpack.Decoder(Batch)
 _ROUTE_DECODER = msgspec.msgpack.Decoder(list[Route])
-_LAST_BATCH_SECONDS = 0.25
 
 
 class FlightExchange:
@@ -74,7 +73,7 @@ class FlightExchange:
     async def _send_last(self, stream: Stream, outbox: Outbox) -> None:
         """Report the requests that ended just before the router stopped. Its peers would otherwise count them for seconds."""
         with suppress(KvferryError, TimeoutError):
-            async with asyncio.timeout(_LAST_BATCH_SECONDS):
+            async with asyncio.timeout(MAX_LATE_SECONDS):
                 await stream.append(self._encode(outbox.take(self._now())))
 
     @restarting("the sending of requests to other routers")

@@ -12,9 +12,8 @@ from kvferry.router.scheduling.occupancy import count_adapters, has_adapter
 from kvferry.types import Role
 
 _MAX_SAMPLE_SIZE = 32
-_NUM_IDLE = 3
-# The instances that are listed for each other merit, such as a cached prefix.
-_NUM_PER_MERIT = 2
+# The instances that are listed for each merit, such as a short queue or a cached prefix.
+_NUM_PER_MERIT = 3
 
 
 class Shortlists:
@@ -57,10 +56,7 @@ class Shortlists:
         for each in by_batch:
             num_responses = each.backlog.num_decodes - each.backlog.num_distant + each.backlog.num_foreign
             exposures[each] = measure_exposure(self._busy.get(each, 0.0), num_responses, self.load)
-        calmest = sorted(exposures, key=exposures.__getitem__)[:_NUM_PER_MERIT]
-        max_exposure = exposures[calmest[0]] + self.load.busy_share / 2
-        calm = [each for each, exposure in exposures.items() if exposure <= max_exposure and each not in calmest]
-        return calmest + calm[:_NUM_PER_MERIT]
+        return sorted(exposures, key=exposures.__getitem__)[:_NUM_PER_MERIT]
 
     def _select(
         self, records: Sequence[Record], idle: list[Record], get_load: Callable[[Record], float], degraded: Collection[str]
@@ -76,7 +72,7 @@ class Shortlists:
             selected += warm[:_NUM_PER_MERIT]
         if degraded:  # Instances with degraded links tend to be idle, and must not fill the shortlist.
             idle[1:] = sorted(idle[1:], key=lambda each: each.instance.label in degraded)
-        selected += idle[:_NUM_IDLE]
+        selected += idle[:_NUM_PER_MERIT]
         if demand.is_adapter:
             selected += sorted((each for each in records if has_adapter(each, demand.model)), key=get_load)[:_NUM_PER_MERIT]
             selected.append(min(idle, key=count_adapters))

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from kvferry.router.estimates.engines import step_features
 from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT
+from kvferry.router.scheduling.demand import MIN_HIT_RATIO
 from kvferry.router.scheduling.forecast import Forecast, Prediction
 from kvferry.router.scheduling.occupancy import measure_occupancy
-
-_MIN_TPOT_TOKENS = 4
-# Hand-offs with an expected hit ratio below this train the KV size per token. The others train how much of a hit is real.
-_MAX_SIZING_HIT = 0.3
 
 
 class Training:
@@ -57,7 +54,7 @@ class Training:
         if cached_tokens is not None:
             hit = self._demand.hit_ratios.get(plan.record.instance.name, 0.0) * num_tokens
             self._profile.prefill_reuse.add(min(cached_tokens, hit), hit)
-        is_local_hit = self._is_local and self._decode_hit >= _MAX_SIZING_HIT
+        is_local_hit = self._is_local and self._decode_hit >= MIN_HIT_RATIO
         is_guess = cached_tokens is None and (is_local_hit or bool(self._demand.sibling_prefill))
         if is_guess or plan.fetch > 0.1 * plan.compute:
             return None
@@ -70,7 +67,8 @@ class Training:
         self._profile.overlap[self._plan.queue > 0].add(min(max(0.0, seconds - tail_seconds), hideable), hideable)
         size = self._profile.kv_bytes_per_token
         is_underestimated = num_bytes > 2 * size.value * num_tokens  # As after hits that were not expected.
-        if self._decode_hit < _MAX_SIZING_HIT or is_underestimated:
+        # A hand-off without a hit trains the KV size per token. The others train how much of a hit is real.
+        if self._decode_hit < MIN_HIT_RATIO or is_underestimated:
             trusts_hit = size.value or self._demand.prompt_tokens  # Without token IDs, the hit is only the history's guess.
             size.add(num_bytes, num_tokens * self.num_sent / self._num_tokens if trusts_hit else num_tokens)
         else:
@@ -100,7 +98,7 @@ class Training:
         elif not (self._is_local or self.has_queued):
             profile.handoff.add((1.0, self.num_sent), first_token_at - prefilled_at - self.tail_seconds)
             profile.handed_off_at = now
-        if output_tokens >= _MIN_TPOT_TOKENS and self._batch_at_start[0] and not self._decode.backlog.times_steps(now):
+        if output_tokens > 1 and self._batch_at_start[0] and not self._decode.backlog.times_steps(now):
             self._learn_steps(now - first_token_at, (output_tokens - 1) / profile.tokens_per_step.value, now)
 
     def _measure_batch(self) -> tuple[float, float, float]:

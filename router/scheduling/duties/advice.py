@@ -7,11 +7,8 @@ from statistics import fmean
 from typing import NamedTuple
 
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.duties.needs import Needs, Split
+from kvferry.router.scheduling.duties.needs import RECENT_SECONDS, Needs, Split
 from kvferry.types import Role
-
-# A shorter sample of the load could be a single burst.
-_MIN_SECONDS = 30.0
 
 
 class Advice(NamedTuple):
@@ -29,7 +26,7 @@ def advise_split(records: Sequence[Record], needs: Needs, *, prefills_on_decodes
     mean = needs.lasting  # Fixed roles cannot follow a shift.
     if not (prefills and decodes) or len(prefills) + len(decodes) < len(records):
         return None
-    if not (needs.is_known and mean.seconds >= _MIN_SECONDS and mean.prefill and mean.decode):
+    if not (needs.is_known and mean.seconds >= RECENT_SECONDS and mean.prefill and mean.decode):
         return None
     prefill_gpus = fmean(map(_count_gpus, prefills))
     decode_gpus = fmean(map(_count_gpus, decodes))

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from kvferry.router.estimates.engines import Profile
+from kvferry.router.estimates.fits import NUM_SETTLING_SAMPLES
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.occupancy import measure_occupancy
 
@@ -22,8 +23,6 @@ RECENT_SECONDS = 30.0
 
 # The part of each limit that decoding may plan to use. The rest absorbs differences between instances, and bursts.
 _MAX_FILL = 0.85
-# Short responses end first, so decode seems to need too little until this many have ended.
-_MIN_RESPONSES = 32
 _LOAD_SECONDS = 8.0
 _TYPICAL_SECONDS = 300.0
 _LASTING_SECONDS = 900.0
@@ -110,7 +109,8 @@ class Needs:
         self.typical.add(served, _TYPICAL_SECONDS)
         is_used = sample.requests or sample.streams or any(each.load for each in records)
         self.idle_seconds = 0.0 if is_used else self.idle_seconds + seconds
-        self.is_known = len(profile.output_steps) >= _MIN_RESPONSES
+        # Short responses end first, so at first decode seems to need too little.
+        self.is_known = len(profile.output_steps) >= NUM_SETTLING_SAMPLES
         if self.is_known and (sample.streams or sample.prefill):
             self.lasting.add(sample, _LASTING_SECONDS)
             self.stall_tolerance = _estimate_stall_tolerance(profile, tpot_objective)

@@ -10,7 +10,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
-from kvferry.router.estimates.fits import FADE_SECONDS
+from kvferry.router.estimates.fits import FADE_SECONDS, MIN_CLEAR_RATIO
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
@@ -24,8 +24,6 @@ _MAX_INSTANCES_PER_SECOND = 256
 _MAX_CHANGES = 4096
 # Without an objective, the dashboard and the metrics compare TPOT with this multiple of an idle instance's. It bounds nothing.
 _REFERENCE_SLOWDOWN = 3.5
-# An instance is called slow if its steps take this many times as long as those of its peers.
-_MIN_SLOWDOWN = 1.5
 
 
 class DutyChange(NamedTuple):
@@ -145,7 +143,7 @@ class Pools:
 
 def _find_outliers(slowdowns: dict[Record, float]) -> dict[Record, float]:
     typical = median_low(slowdowns.values()) if slowdowns else 1.0
-    return {each: factor / typical for each, factor in slowdowns.items() if factor >= _MIN_SLOWDOWN * typical}
+    return {each: factor / typical for each, factor in slowdowns.items() if factor >= MIN_CLEAR_RATIO * typical}
 
 
 def _group_compatible(records: Iterable[Record]) -> list[list[Record]]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.router.estimates.fits import MIN_CLEAR_RATIO
 from kvferry.router.fleet.records import Record
 from kvferry.types import Role
 
 _NEEDED_FEATURES = (OptionalFeature.HANDOFFS, OptionalFeature.KV_LOADS, OptionalFeature.WEIGHT_IDENTITY)
-# A duty changes only once the other kind of work is this many times as frequent.
-_MAJORITY = 1.5
 
 
 def explain_isolation(record: Record) -> str:
@@ -24,7 +23,7 @@ def describe_duty(record: Record) -> tuple[Role, str]:
     if reason := explain_isolation(record):
         return Role.DECODE, reason
     backlog = record.backlog
-    majority = 1 / _MAJORITY if record.duty is Role.PREFILL else _MAJORITY
+    majority = 1 / MIN_CLEAR_RATIO if record.duty is Role.PREFILL else MIN_CLEAR_RATIO
     if backlog.num_recent_handoffs > majority * (backlog.num_recent_responses + 1):
         return Role.PREFILL, "It hands off most of its requests."
     return Role.DECODE, "It generates the responses to most of its requests."

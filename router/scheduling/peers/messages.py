@@ -44,8 +44,8 @@ class Report(Struct, array_like=True):
 class Route(Struct, array_like=True):
     """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks.
 
-    A flight with media sends one with all of its hashes, and with its own ``number``. Other routes have the prompt's length
-    in ``num_tokens``, and the prefixes that are too short for the history in ``shorter``.
+    ``num_tokens`` is the prompt's length, and ``shorter`` has the prefixes that are too short for the history. Only release 0.7
+    sets ``number``.
     """
 
     prefixes: list[tuple[int, float]]

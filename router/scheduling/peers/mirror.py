@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from kvferry.router.estimates.fits import EXPIRY_SECONDS
 from kvferry.router.scheduling.flight import Progress
 from kvferry.router.scheduling.peers.messages import Batch, Dispatch, Report
 from kvferry.router.scheduling.policy import Demand, Flight
@@ -13,10 +14,10 @@ from kvferry.router.scheduling.scheduler import Scheduler
 HEARTBEAT_SECONDS = 1.0
 """A router with unfinished flights sends a batch at least this often."""
 
+MAX_LATE_SECONDS = 0.5
+"""A batch that is later than this is ignored, because its timings would mislead the estimates."""
+
 _SILENT_SECONDS = 4 * HEARTBEAT_SECONDS
-_FORGOTTEN_SECONDS = 600.0
-# The timings of a batch that is later than this would mislead the estimates.
-_MAX_LATE_SECONDS = 0.5
 _MAX_CLOCK_DRIFT = 1e-3
 # Each batch retries these, also for instances that this router will never have.
 _MAX_UNPLACED = 32
@@ -52,7 +53,7 @@ class Mirror:
         peer.min_delay = min(delay, peer.min_delay + _MAX_CLOCK_DRIFT * (now - peer.received_at))
         peer.last_batch = batch.number
         peer.received_at = now
-        is_late = delay > peer.min_delay + _MAX_LATE_SECONDS
+        is_late = delay > peer.min_delay + MAX_LATE_SECONDS
         if has_gap or is_late:
             _drop_flights(peer, now)
         if is_late:
@@ -66,8 +67,6 @@ class Mirror:
             elif len(peer.unplaced) < _MAX_UNPLACED:
                 peer.unplaced[dispatch.number] = dispatch
         for route in batch.routes:
-            if route.number in peer.flights:
-                self._scheduler.residency.add_media(peer.flights[route.number], route.prefixes)
             if route.num_tokens:
                 self._scheduler.note_prompt(route.shorter + route.prefixes, route.num_tokens, route.names, now)
         for report in batch.reports:
@@ -84,7 +83,7 @@ class Mirror:
         for name, peer in list(self._peers.items()):
             if now - peer.received_at > _SILENT_SECONDS:
                 _drop_flights(peer, now)
-            if now - peer.received_at > _FORGOTTEN_SECONDS:
+            if now - peer.received_at > EXPIRY_SECONDS:
                 del self._peers[name]
 
     def _note_choices(self, dispatches: Sequence[Dispatch]) -> None:

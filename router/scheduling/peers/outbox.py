@@ -42,8 +42,6 @@ class Outbox:
         self.num_open += 1
         flight.on_report = partial(self._add_report, self._num_flights)
         self._batch.dispatches.append(_describe(self._num_flights, flight))
-        if flight.demand.num_media:
-            self._batch.routes.append(Route(list(flight.demand.prefixes), flight.pair.key, {}, self._num_flights))
         self._wake_sender()
 
     def add_route(

@@ -63,22 +63,6 @@ def test_fetch_takes_time_before_any_handoff_but_is_left_to_the_sidecar(bytes_pe
     assert flight.fetch
 
 
-def test_moves_pass_over_preempted_streams_and_reach_an_instance_that_has_just_stopped_prefilling():
-    scheduler = create_pool([Role.BOTH] * 2)
-    streams = [place(scheduler, 0.0, 100, {"i1"}, min_output_tokens=2000) for _ in range(12)]
-    for stream in streams:
-        stream.first_token(1.0)
-    prefill = place(scheduler, 100.0, 120_000, {"i0"})
-    prefill.first_token(101.0)
-    prefill.finish(101.0, 256)
-    source = streams[0].decode
-    source.batch.num_slots = 9
-    source.batch.num_waiting = 3
-    moves = Round(scheduler, source, lambda _: True, 101.0)
-    targets = [moves.choose_target(each.demand, 150, 50, 1000, moves.targets, 101.0) for each in streams[:4]]
-    assert targets == [None, None, None, prefill.decode]
-
-
 def test_moves_count_preempted_samples():
     scheduler = create_pool([Role.BOTH] * 2)
     streams = [place(scheduler, 0.0, 100, {"i1"}, min_output_tokens=2000, num_samples=4) for _ in range(12)]

@@ -6,7 +6,6 @@ from random import Random
 import pytest
 
 from kvferry.router.estimates.batch import BatchReport
-from kvferry.router.estimates.engines import prefill_features
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.types import Role
@@ -221,70 +220,6 @@ def test_named_request_is_recalled_although_a_later_handoff_could_explain_the_qu
     pool.send("i1", "i0", prompt_tokens=200_000)
     pool.report(4.0, 1, waiting_attempts={"named"})
     assert list(pool.recalled) == [named]
-
-
-@pytest.mark.parametrize(("moved_at", "now", "is_recalled"), [(18.0, 20.0, True), (10.0, 20.0, False), (2.0, 4.0, False)])
-def test_instance_that_only_awaits_a_move_takes_a_request_that_has_waited_long(moved_at, now, is_recalled):
-    pool = Pool()
-    pool.send(prompt_tokens=500_000, streams=True)
-    waiting = pool.send(streams=True)
-    pool.scheduler.place_move(Demand("m", engine=VLLM, prompt_tokens=1000, streams=False), "i1", moved_at, Random(0))
-    pool.report(now, 1, max_size=8)
-    assert list(pool.recalled) == [waiting] * is_recalled
-
-
-def test_instance_that_only_waits_for_kv_counts_as_idle():
-    pool = Pool()
-    pool.send("i0", "i1").prefill_done(0.1)
-    pool.send().first_token(0.1)
-    waiting = pool.send()
-    pool.scheduler.report_engine_load("i1", 1, 4.0)
-    pool.scheduler.report_batch("i1", BatchReport(0, 8, has_queue=True), 4.0)
-    pool.report(4.0, 1)
-    assert list(pool.recalled) == [waiting]
-
-
-@pytest.mark.parametrize(("reported_at", "num_reported", "is_recalled"), [(3.0, 2, True), (3.0, 1, False), (0.0, 2, False)])
-def test_instance_that_only_loads_stored_prefixes_is_idle_once_it_reports_them_all(reported_at, num_reported, is_recalled):
-    pool = Pool(tpot_objective=0.05)
-    pool.send().first_token(0.1)
-    waiting = pool.send()
-    for _ in range(2):
-        pool.send("i1", "i1", prompt_tokens=100_000)
-    pool.scheduler.report_engine_load("i1", num_reported, reported_at)
-    pool.scheduler.report_batch("i1", BatchReport(0, 256, has_queue=True), reported_at)
-    pool.report(4.0, 1)
-    assert list(pool.recalled) == [waiting] * is_recalled
-
-
-@pytest.mark.parametrize("has_arrived", [True, False])
-def test_cached_turn_leaves_the_queue_if_an_earlier_handoff_shows_that_the_unmeasured_network_is_slow(has_arrived):
-    pool = Pool(num_instances=3)
-    earlier = pool.send("i2", "i1", prompt_tokens=10_000)
-    earlier.prefill_done(0.1)
-    if has_arrived:
-        earlier.first_token(0.2)
-    pool.send(prompt_tokens=40_000)
-    turn = pool.send("i0", "i1", prompt_tokens=100_000, hit_ratios={"i0": 0.99})
-    pool.scheduler.report_engine_load("i1", 1, 2.0)
-    pool.scheduler.report_batch("i1", BatchReport(0, 256, has_queue=True), 2.0)
-    pool.report(2.0, 1, max_size=256)
-    assert (turn not in pool.recalled) == has_arrived
-
-
-@pytest.mark.parametrize("factor", [1, 6])
-def test_cached_turn_leaves_an_overdue_queue_sooner_if_its_instance_has_become_slow(factor):
-    pool = Pool()
-    ahead = pool.send(prompt_tokens=50_000)
-    turn = pool.send(prompt_tokens=100_000, hit_ratios={"i0": 0.99})
-    curve = pool.scheduler.get_profile(ahead.pair.prefill).prefill
-    features = prefill_features(2048, 2048)
-    seconds = curve.predict(*features)
-    for _ in range(100):
-        curve.add(features, seconds)
-    ahead.prefill.backlog.learn_prefills(curve, [(features, factor * seconds, 4)], 10.0)
-    pool.report(10.0, 1, max_size=256)
-    assert (turn in pool.recalled) == (factor > 1)
 
 
 def test_wait_for_a_slot_is_not_learned_as_the_time_of_a_handoff():

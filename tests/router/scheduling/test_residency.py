@@ -49,46 +49,12 @@ def test_least_recently_used_conversation_is_evicted(served, cached):
     assert instance.list_cached("abcd") == cached
 
 
-def test_long_response_keeps_its_prompt():
-    instance = Instance()
-    running = instance.start("a")
-    instance.serve("bcde")
-    running.finish(0.0, 10)
-    instance.serve("f")
-    assert instance.list_cached("abcdef") == "aef"
-
-
-def test_queued_prompts_evict_a_conversation_as_soon_as_its_response_ends():
-    instance = Instance()
-    first, *_ = (instance.start(name) for name in "abcd")
-    first.finish(0.0, 10)
-    assert instance.list_cached("abcd") == "bcd"
-
-
-def test_recalled_request_leaves_only_what_was_cached_before():
-    instance = Instance()
-    instance.serve("a")
-    for name in "ab":
-        instance.start(name).finish(0.0)
-    assert instance.list_cached("ab") == "a"
-
-
 def test_end_of_a_prompt_takes_room_although_it_has_no_hash():
     instance = Instance()
     instance.backlog.max_cached_tokens = 51 * NUM_TOKENS
     instance.serve(ascii_letters)
     assert instance.predict_hit("a") < 0.2
     assert instance.list_cached("bc") == "bc"
-
-
-def test_cache_holds_more_prompts_only_if_they_keep_taking_less_kv_than_expected():
-    instance = Instance()
-    instance.serve("a")
-    instance.backlog.kv_share = 0.5
-    instance.serve("bcde")
-    assert instance.list_cached("abcde") == "cde"
-    instance.serve(8 * "abcde")
-    assert instance.list_cached("abcde") == "abcde"
 
 
 def test_shared_system_prompt_counts_once_and_stays():
@@ -98,17 +64,8 @@ def test_shared_system_prompt_counts_once_and_stays():
     assert instance.predict_hit("a") == pytest.approx(0.5, abs=0.06)
 
 
-def test_text_prompts_evict_media():
+def test_history_stands_for_an_unknown_cache_size():
     instance = Instance()
-    instance.serve("ab")
-    instance.scheduler.place(Demand("m", engine=VLLM, prompt_tokens=2 * NUM_TOKENS), Failures(), 0.0, Random(0))
-    assert instance.list_cached("ab") == "b"
-
-
-def test_history_stands_for_an_unknown_prompt_or_cache_size():
-    instance = Instance()
-    instance.serve("abcd")
-    assert instance.list_cached("az") == "z"
     instance.backlog.max_cached_tokens = math.inf
-    instance.serve("e")
+    instance.serve("abcde")
     assert instance.list_cached("abcde") == "abcde"

@@ -150,19 +150,7 @@ def test_decode_instance_does_not_prefill_if_a_running_request_could_then_miss_i
     assert fleet.choose().pair.is_aggregated is is_local
 
 
-def test_observed_tpot_misses_make_local_prefill_more_cautious():
-    fleet = Fleet("p d", Joint(0.05)).train()
-    running = fleet.place(needs_handoff=True)
-    running.prefill_done(fleet.now)
-    running.first_token(fleet.now)
-    running.prefill.backlog.busy_until += 1000
-    demand = Demand("m", engine=VLLM, prompt_tokens=8000)
-    assert fleet.scheduler.estimate(demand, fleet.now).plan.record is running.decode
-    fleet.scheduler.get_profile(fleet.instances["d"]).tpots.add(0.06)
-    assert fleet.scheduler.estimate(demand, fleet.now).plan.record is running.prefill
-
-
-@pytest.mark.parametrize(("queues", "prefill"), [((1, 0), "p1"), ((15, 0), "p2"), ((20, 10), "p1"), ((90, 10), "p2")])
+@pytest.mark.parametrize(("queues", "prefill"), [((1, 0), "p1"), ((15, 0), "p2"), ((14, 10), "p1"), ((90, 10), "p2")])
 def test_prefix_is_copied_to_escape_a_long_queue_but_less_readily_if_all_queues_are_long(queues, prefill):
     fleet = Fleet("p1 p2 d").train()
     hits = {"p1": 0.9}

@@ -139,12 +139,12 @@ def compare(scenario: Scenario, policy: str = DEFAULT_POLICY, max_runs: int = MA
     return replace(comparison, cpu_seconds=time.process_time() - started)
 
 
-def build_simulation(scenario: Scenario, policy: str = DEFAULT_POLICY, seed: int = 0, *, has_canaries: bool = True) -> Simulation:
+def build_simulation(scenario: Scenario, policy: str = DEFAULT_POLICY, seed: int = 0) -> Simulation:
     """Set up routers on default flags: they queue, refuse nothing, and have no objective."""
     routing = Routing(
         policy, scenario.objectives, admission=Admission.QUEUE, seed=seed, num_routers=scenario.num_routers, has_objective=False
     )
-    return Simulation(scenario.cluster, replace(routing, dispatch=scenario.dispatch, has_canaries=has_canaries))
+    return Simulation(scenario.cluster, replace(routing, dispatch=scenario.dispatch))
 
 
 def measure(scenario: Scenario, simulation: Simulation, seed: int = 0) -> Result:

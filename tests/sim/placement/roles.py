@@ -28,8 +28,11 @@ def add_fixed_roles(scenario: Scenario, share: float) -> Scenario:
     num_prefills = min(max(1, round(prefill_share * num_instances)), num_instances - 1)
     num_others = num_instances - num_prefills
     num_decodes = num_others if trait == FIXED else rng.choice((0, 0, num_others // 2))
+    if pool.late_instances and num_others == 1:  # Until the only one that decodes has joined, nothing could be served.
+        return scenario
     cluster = replace(pool, num_prefills=num_prefills, num_decodes=num_decodes, num_pooled=num_others - num_decodes)
-    names = dict(zip(pool.pooled, rng.sample(list(cluster.roles), num_instances), strict=True))
+    shuffled = rng.sample(list(cluster.roles), num_instances)
+    names = dict(zip(pool.pooled, shuffled, strict=True))
     cluster = replace(
         cluster,
         has_decode_stores=True,  # The balancer's instances keep their stores.

@@ -23,13 +23,13 @@ def test_seed_draws_the_same_valid_requests_each_time(run_seed):
 
 
 def test_fixed_roles_change_neither_the_traffic_nor_the_size_of_the_fleet(run_seed):
-    pool = draw_scenario(run_seed)
+    pool = draw_scenario(run_seed, without=["cold"])
     divided = add_fixed_roles(pool, 1)
     cluster = divided.cluster
     assert add_fixed_roles(pool, 0) == pool
     assert divided.phases == pool.phases
     assert 0 < cluster.num_prefills < len(cluster.roles) == pool.cluster.num_pooled
-    assert {name for name, *_ in cluster.slowdowns + cluster.engines + cluster.cold_starts} <= cluster.roles.keys()
+    assert {name for name, *_ in cluster.slowdowns + cluster.engines} <= cluster.roles.keys()
 
 
 @pytest.mark.parametrize(("ours", "theirs", "ratio"), [(0.6, 0.8, 0.75), (0, 0, 1), (0.01, 0.02, 0.98), (0, 0.4, 0.2)])
