@@ -754,6 +754,37 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
 
 _Members = dict[str, dict[str, str]]
 
+# The members of each part of ``Backlog``, which were its own.
+_BACKLOG_PARTS = {
+    "prefills": """
+        activity add_prefill busy_until cancel_detached detach_prefill get_foreign_seconds get_mirrored_seconds get_queue_scale
+        get_recent_prefill_seconds get_utilization learn learn_prefills lengthen_prefill mirrored_prefill_seconds num_prefills
+        remove_prefill set_foreign_prefills spoil_sample total_prefill_seconds
+    """,
+    "decodes": """
+        adapters add_awaiting awaiting_tokens decode_tokens distant_tokens freed_at mirrored_decode_at mirrored_tokens
+        num_awaiting_prefill num_decodes num_distant num_foreign num_mirrored_decodes predict_batch responses streams
+    """,
+    "kv": """
+        capacity_tokens kv_share max_cached_tokens sending_tokens unseen_tokens used_tokens
+    """,
+    "speed": """
+        get_slowdown get_step_slowdown learn_steps prefills_timed_at reported_steps steps_timed_at times_prefills times_steps
+    """,
+    "handoffs": """
+        num_recent_handoffs num_recent_responses receiving_until total_received_seconds total_separable_seconds
+    """,
+}
+# The parameters of its released constructor.
+_BACKLOG_FIELDS = """
+    busy_until num_prefills num_decodes decode_tokens num_foreign capacity_tokens total_prefill_seconds _queued_seconds
+    _foreign_until _recent_seconds _recent_at _recent_window _log_slowdown _slowdown_at _sample_since _sample_size _sample
+    streams used_tokens num_mirrored_decodes mirrored_tokens mirrored_prefill_seconds activity _num_queued_at_sample
+    num_awaiting_prefill awaiting_tokens unseen_tokens total_separable_seconds total_received_seconds mirrored_decode_at
+    num_distant distant_tokens responses sending_tokens kv_share adapters reported_steps steps_timed_at prefills_timed_at
+    num_recent_handoffs num_recent_responses _prefill_slowdown _step_slowdown receiving_until max_cached_tokens freed_at
+"""
+
 _POOL_MEMBERS = {
     "generation": "state.generation",
     "generation_or_none": "state.generation_or_none",
@@ -792,6 +823,12 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "replicas": "reads.num_replicas",
             "retain": "holds.retain",
             "retire_head": "deleter.retire_head",
+        }
+    },
+    "kvferry.router.estimates.engines": {
+        "Backlog": {
+            **{name: f"{part}.{name}" for part, names in _BACKLOG_PARTS.items() for name in names.split()},
+            "has_prefill_since": "kvferry._released.router.placement:has_prefill_since",
         }
     },
     "kvferry.router.scheduling.network": {
@@ -1048,6 +1085,10 @@ class _ExtendingLoader(SourceFileLoader):
                 from kvferry._released.whole_cluster import accept_whole  # It imports inspect, which is slow to load.
 
                 accept_whole(module, name, parameter, position)
+        if "Backlog" in self._members:
+            from kvferry._released.flat_fields import accept_fields
+
+            accept_fields(module.Backlog, _BACKLOG_FIELDS.split())
 
 
 def _forward_member(path: str) -> property:

@@ -219,10 +219,10 @@ class _Router:
             self._usage[name] = report.usage
             if record := self.scheduler.registry.records.get(name):
                 record.num_ranks = engine.spec.num_ranks
-                record.backlog.used_tokens = report.usage * engine.spec.kv_tokens
+                record.backlog.kv.used_tokens = report.usage * engine.spec.kv_tokens
                 if self._demands.is_exact:
                     num_stored = self._spec.store_tokens if name in self.cluster.stores else 0
-                    record.backlog.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)
+                    record.backlog.kv.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)
             self.scheduler.report_engine_load(name, engine.num_running + engine.num_waiting, self._env.now, engine.spec.kv_tokens)
             self.scheduler.report_batch(name, report, self._env.now)
         if self._routing.has_moves:

@@ -65,7 +65,7 @@ def describe_instances(
         instance.engine = known.kv_format.engine
         num_reported = others.get_sent(known.name).num_requests if others else 0
         num_unmirrored = num_reported - observed.record.num_mirrored
-        instance.num_requests = observed.record.load + max(observed.record.backlog.num_foreign, num_unmirrored)
+        instance.num_requests = observed.record.load + max(observed.record.backlog.decodes.num_foreign, num_unmirrored)
         instance.model = instance.model or known.models[0]
         instance.url = known.name if known.standalone else ""
         for off in observed.record.features_off if observed.record.is_ready else ():

@@ -101,7 +101,7 @@ class Capacity:
 
         A TPOT objective has that effect, and so have first predictions that underrate the queues of the other instances.
         """
-        if record.instance.role is not Role.BOTH or not record.backlog.num_decodes + record.backlog.num_foreign:
+        if record.instance.role is not Role.BOTH or not record.backlog.decodes.num_decodes + record.backlog.decodes.num_foreign:
             return False
         if self.limits.tpot_objective:
             return True

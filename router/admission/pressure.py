@@ -228,33 +228,34 @@ def _measure_whole(records: Sequence[Record], scheduler: Scheduler, decode: floa
 
 
 def _measure_own(record: Record, now: float) -> Load:
-    backlog = record.backlog
+    prefills = record.backlog.prefills
+    decodes = record.backlog.decodes
     num_own = record.load - record.num_mirrored
     own_share = num_own / record.load if record.load else 1.0
-    foreign_seconds = backlog.get_foreign_seconds(now)
-    seconds = backlog.busy_until - now - foreign_seconds - backlog.get_mirrored_seconds(now)
+    foreign_seconds = prefills.get_foreign_seconds(now)
+    seconds = prefills.busy_until - now - foreign_seconds - prefills.get_mirrored_seconds(now)
     if record.instance.role.decodes:  # On a decode instance, this time is local prefills, whose end no router sees.
         seconds += own_share * foreign_seconds
-    num_decodes = backlog.num_decodes - backlog.num_mirrored_decodes
-    return Load(num_own, max(0.0, seconds), num_decodes, backlog.decode_tokens - backlog.mirrored_tokens)
+    num_decodes = decodes.num_decodes - decodes.num_mirrored_decodes
+    return Load(num_own, max(0.0, seconds), num_decodes, decodes.decode_tokens - decodes.mirrored_tokens)
 
 
 def _measure_total(record: Record, others: Load, now: float) -> Load:
     """Return an instance's whole load, including the requests that it counts, but that no router has reported."""
-    backlog = record.backlog
+    decodes = record.backlog.decodes
     load = _measure_own(record, now)
     load.add(others)
-    num_unknown = max(0, backlog.num_foreign - max(0, others.num_requests - record.num_mirrored))
+    num_unknown = max(0, decodes.num_foreign - max(0, others.num_requests - record.num_mirrored))
     if num_unknown and record.instance.role.decodes:
         load.num_decodes += num_unknown
     elif num_unknown:
-        load.prefill_seconds += backlog.get_foreign_seconds(now) * num_unknown / backlog.num_foreign
+        load.prefill_seconds += record.backlog.prefills.get_foreign_seconds(now) * num_unknown / decodes.num_foreign
     return load
 
 
 def _measure_decode(record: Record, load: Load, num_instances: int, scheduler: Scheduler, controller: Controller) -> float:
     """Return the used fraction of whichever is scarcest: request slots, KV capacity or the TPOT objective."""
-    backlog = record.backlog
+    decodes = record.backlog.decodes
     profile = scheduler.get_profile(record.instance)
     objective = controller.limits.tpot_objective
     max_requests = controller.limits.max_requests
@@ -262,13 +263,13 @@ def _measure_decode(record: Record, load: Load, num_instances: int, scheduler: S
     if occupancy.max_sequences == math.inf and not max_requests:
         occupancy = occupancy._replace(max_sequences=REQUESTS_PER_DECODE)
     # Other routers have reported these in their totals, but neither as flights nor through the engine.
-    num_unseen = max(0, load.num_decodes - backlog.num_decodes - backlog.num_foreign)
-    unseen_tokens = 0.0 if backlog.num_foreign else max(0.0, load.decode_tokens - backlog.decode_tokens)
+    num_unseen = max(0, load.num_decodes - decodes.num_decodes - decodes.num_foreign)
+    unseen_tokens = 0.0 if decodes.num_foreign else max(0.0, load.decode_tokens - decodes.decode_tokens)
     unseen_tokens += num_unseen * profile.output_tokens.value / 2
     num_sequences = (occupancy.num_sequences + num_unseen) / record.num_ranks
     step = profile.predict_step(num_sequences, (occupancy.context_tokens + unseen_tokens) / record.num_ranks)
     # The slots belong to the instance, whichever routers fill them. --max-requests limits only this router.
-    num_own = backlog.num_decodes - backlog.num_mirrored_decodes
+    num_own = decodes.num_decodes - decodes.num_mirrored_decodes
     return max(
         occupancy.measure_fill(num_unseen, unseen_tokens),
         num_own * num_instances / (max_requests or math.inf),

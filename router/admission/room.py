@@ -59,10 +59,10 @@ def measure_prefill_room(record: Record, profile: Profile, max_seconds: float, n
     """Return an instance's room in seconds. It is free with less than ``max_seconds`` of prefill ahead of it."""
     if leaves_headroom:
         max_seconds = min(max_seconds, _HEADROOM_LATENCIES * profile.min_prefill_latency, _MAX_HEADROOM_BACKLOG_SECONDS)
-    seconds = record.backlog.busy_until - now
+    seconds = record.backlog.prefills.busy_until - now
     if record.load < _MIN_LOAD * record.num_ranks or seconds < max_seconds:
         return Room(is_free=True)
-    own_seconds = seconds - record.backlog.get_mirrored_seconds(now)
+    own_seconds = seconds - record.backlog.prefills.get_mirrored_seconds(now)
     return Room(is_free=False, own=own_seconds, limit=max_seconds)
 
 
@@ -79,36 +79,36 @@ def exceeds_slow_start(record: Record, profile: Profile, now: float) -> bool:
     if profile.num_requests >= _MAX_SLOW_START_REQUESTS:
         return False
     # An engine's own timings end it, unless they cover only a few short prompts.
-    num_timed_tokens = sum(steps.num_prompt_tokens for steps in record.backlog.reported_steps.values())
-    if record.backlog.times_prefills(now) and num_timed_tokens >= profile.chunk_tokens:
+    num_timed_tokens = sum(steps.num_prompt_tokens for steps in record.backlog.speed.reported_steps.values())
+    if record.backlog.speed.times_prefills(now) and num_timed_tokens >= profile.chunk_tokens:
         return False
     max_prefills = (_MIN_LOAD * record.num_ranks) << profile.prefill.num_samples
-    return record.backlog.num_prefills >= max_prefills
+    return record.backlog.prefills.num_prefills >= max_prefills
 
 
 def measure_decode_room(record: Record, profile: Profile, *, num_prefills: int, leaves_headroom: bool) -> Room:
     """Return an instance's room in requests. It is free if it is likely to have a slot when one that starts now has its KV."""
-    backlog = record.backlog
-    num_requests = backlog.num_decodes + backlog.num_foreign
+    decodes = record.backlog.decodes
+    num_requests = decodes.num_decodes + decodes.num_foreign
     # Responses that wait for an adapter slot take no room, and the engine must see those that can pass them.
     if not num_requests or record.batch.num_slots == math.inf or count_adapters(record) > record.batch.max_adapters:
         return Room(is_free=True)
     # These many sequences of the present sizes fill it. Rounding keeps a number of batch slots whole.
     occupancy = measure_occupancy(record, profile)
     num_slots = max(1.0, round(occupancy.num_sequences / occupancy.measure_fill(), 3))
-    mean_samples = occupancy.num_sequences / (num_requests - backlog.num_distant)
+    mean_samples = occupancy.num_sequences / (num_requests - decodes.num_distant)
     num_arriving = _count_arriving(num_slots, record, profile)
     if leaves_headroom:
         num_reserved = math.ceil(num_slots * _RESERVED_FRACTION)
         limit = max(1, int(num_slots + num_arriving) - num_reserved)
     else:
         limit = round(num_slots + 2 * num_arriving)
-    num_prefilling = min(backlog.num_awaiting_prefill, _MIN_LOAD * num_prefills)
+    num_prefilling = min(decodes.num_awaiting_prefill, _MIN_LOAD * num_prefills)
     limit = min(limit, int(_MAX_BATCHES * num_slots + num_prefilling * mean_samples))
     max_requests = limit / mean_samples
-    if backlog.responses.num_extra_samples >= 1 and not leaves_headroom:  # Samples free their slots before their request ends.
+    if decodes.responses.num_extra_samples >= 1 and not leaves_headroom:  # Samples free their slots before their request ends.
         max_requests = round(max_requests) + 1
-    num_own = backlog.num_decodes - backlog.num_mirrored_decodes
+    num_own = decodes.num_decodes - decodes.num_mirrored_decodes
     return Room(num_requests < round(max_requests, 3), num_own, max_requests)
 
 
@@ -118,6 +118,7 @@ def _count_arriving(num_slots: float, record: Record, profile: Profile) -> float
     tpot = profile.predict_step(num_each, num_each * profile.prompt_tokens.value) / profile.tokens_per_step.value
     decode_seconds = max(tpot * profile.output_tokens.value, _DISPATCH_SECONDS)
     # A local prefill already has its slot, and waits only for the next step. Sending more would bind requests too early.
-    is_alone = record.instance.role.prefills and record.backlog.num_awaiting_prefill <= record.backlog.num_prefills
+    backlog = record.backlog
+    is_alone = record.instance.role.prefills and backlog.decodes.num_awaiting_prefill <= backlog.prefills.num_prefills
     lead_seconds = tpot / 2 if is_alone else profile.prefill_seconds.value
     return num_slots * (lead_seconds + _DISPATCH_SECONDS) / decode_seconds

@@ -91,7 +91,7 @@ class Sessions:
         if (earlier := turns.pop_earlier(demand)) is None:
             return
         num_tokens = _count_tokens(demand, profile)
-        refill_seconds = self.predict_cold_seconds(demand) * record.backlog.max_cached_tokens / num_tokens
+        refill_seconds = self.predict_cold_seconds(demand) * record.backlog.kv.max_cached_tokens / num_tokens
         if now - earlier.ended_at < refill_seconds:
             turns.add_return(earlier, num_tokens, now)
 
@@ -164,7 +164,7 @@ class Sessions:
     def _find_instance(self, demand: Demand) -> Record | None:
         """Return an instance that stands for all of a request's, or None if sessions cannot be followed there."""
         record = next(self._capacity.list_prefills(demand), None) if demand.prefixes else None
-        return record if record and record.backlog.max_cached_tokens < math.inf else None
+        return record if record and record.backlog.kv.max_cached_tokens < math.inf else None
 
     def _get_turns(self, profile: Profile) -> _Turns:
         if profile not in self._turns:
@@ -174,7 +174,7 @@ class Sessions:
 
 def _predict_victim_time(record: Record, demand: Demand, num_tokens: float) -> float:
     """Return when the newest tokens that a prompt would evict were last used, or minus infinity if it fits."""
-    max_tokens = record.backlog.max_cached_tokens
+    max_tokens = record.backlog.kv.max_cached_tokens
     hit_ratio = record.cache.match(demand.prefixes, max_tokens)  # The hits of its lookup may be gone.
     eviction = record.cache.predict_eviction((1 - hit_ratio) * num_tokens, max_tokens)
     return eviction.used_at if eviction else -math.inf

@@ -1,6 +1,6 @@
 """Online estimates of prefill and decode times. Pure. Read ``engines`` first.
 
 A *profile* is the learned speed of one model, and a *backlog* is the unfinished work of one instance.
-``stalls`` predicts how a local prefill delays decoding, and ``fits`` has the regression. ``caches`` and ``reuse`` predict what
-a prompt evicts, and whether that is needed again.
+Its parts are in ``prefills``, ``decodes`` and ``slowdown``. ``stalls`` predicts how a local prefill delays decoding, and ``fits``
+has the regression. ``caches`` and ``reuse`` predict what a prompt evicts, and whether that is needed again.
 """

@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import InitVar, dataclass, field
 from operator import mul
 
-from kvferry.common.protocol.steps import StepTotals
-from kvferry.router.estimates.activity import Activity
+from kvferry.router.estimates.decodes import DecodeLoad, Handoffs, KvUsage
 from kvferry.router.estimates.fits import EXPIRY_SECONDS, FADE_SECONDS, MIN_SECONDS, LinearFit, Ratio, Samples
-from kvferry.router.estimates.lengths import Lengths, Responses
+from kvferry.router.estimates.lengths import Lengths
+from kvferry.router.estimates.prefills import PrefillQueue
 from kvferry.router.estimates.reuse import Reuse
-from kvferry.router.estimates.slowdown import RESPONSE_WEIGHT, Slowdown, Timing
-from kvferry.router.estimates.stalls import Streams
+from kvferry.router.estimates.slowdown import Speed
 
 __all__ = ["Backlog", "Profile", "prefill_features"]
 
-# Engines batch prefills, so only the total time of consecutive ones is meaningful. A sample has this many, or all that were
-# queued when it began: dozens of short prompts end together, and part of such a batch would seem to have taken no time.
-_PREFILLS_PER_SAMPLE = 6
 # An instance's utilization is measured over this many prefills, within a second and FADE_SECONDS, so that it follows bursts.
 _NUM_WINDOW_PREFILLS = 10
 _HANDOFF_PRIOR = 0.02, 1e-7
@@ -124,266 +117,28 @@ class Profile:
             self.handoff = LinearFit(*_HANDOFF_PRIOR)
 
 
-@dataclass(slots=True)
 class Backlog:
-    """The unfinished work of one instance.
+    """The unfinished work of one instance, and its speed. Code that reads one part takes only that part."""
 
-    Attributes:
-        busy_until: When its prefill queue is expected to be empty.
-        num_prefills: The flights in that queue, of this router and mirrored.
-        num_decodes: The flights that decode there, or will after their prefill.
-        decode_tokens: Their prompt tokens.
-        num_foreign: Requests that are no flight here, when the engine's metrics were last read.
-        capacity_tokens: The size of the engine's KV cache.
-        total_prefill_seconds: The predicted time of all prefills that were ever sent there.
-        streams: The responses of ``num_decodes``.
-        used_tokens: The KV tokens of all running requests when the engine's metrics were last read, or None before that.
-        num_mirrored_decodes: The other routers' part of ``num_decodes``, which has ``mirrored_tokens``.
-        mirrored_prefill_seconds: The predicted time of their flights in the prefill queue.
-        activity: The recent history of the prefill queue.
-        num_awaiting_prefill: The part of ``num_decodes`` that is still in a prefill queue. It has ``awaiting_tokens``.
-        unseen_tokens: By how much ``used_tokens`` exceeded the prompts of its flights, as by their output.
-        total_separable_seconds: The part of ``total_prefill_seconds`` that was for other instances.
-        total_received_seconds: The time for which the KV of all its hand-offs would have filled a typical NIC.
-        mirrored_decode_at: When another router last sent it a new stream.
-        num_distant: The part of ``num_awaiting_prefill`` that will start only after the present responses have ended. It has
-            ``distant_tokens``.
-        responses: What is expected of ``num_decodes``, without the distant part.
-        sending_tokens: The prompts that it computes for other instances.
-        kv_share: The KV that a prompt token took in its last report. Shared prefixes and sliding windows make it less than 1.
-        adapters: The number of flights that use each adapter there.
-        reported_steps: Its last report of its steps.
-        num_recent_handoffs: A fading count of its prefills for others. ``num_recent_responses`` counts its other requests.
-        receiving_until: When the KV of the streams that move there should have arrived.
-        max_cached_tokens: The size of its prefix cache or of its store's memory, whichever is larger. Infinity is unknown.
-        freed_at: When a response last left it.
-    """
+    __slots__ = ("decodes", "handoffs", "kv", "prefills", "speed")
+    speed: Speed
+    prefills: PrefillQueue
+    decodes: DecodeLoad
+    kv: KvUsage
+    handoffs: Handoffs
 
-    busy_until: float = -math.inf
-    num_prefills: int = 0
-    num_decodes: int = 0
-    decode_tokens: int = 0
-    num_foreign: int = 0
-    capacity_tokens: float = math.inf
-    total_prefill_seconds: float = 0.0
-    _queued_seconds: float = 0.0
-    _foreign_until: float = -math.inf
-    _recent_seconds: float = 0.0
-    _recent_at: float = -math.inf
-    _recent_window: float = 1.0
-    _log_slowdown: InitVar[float] = 0.0  # This and the next keep the signature of earlier releases.
-    _slowdown_at: InitVar[float] = -math.inf
-    _sample_since: float = 0.0
-    _sample_size: int = 0
-    _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The summed features of the prefills in the current sample.
-    streams: Streams = field(default_factory=Streams)
-    used_tokens: float | None = None
-    num_mirrored_decodes: int = 0
-    mirrored_tokens: int = 0
-    mirrored_prefill_seconds: float = 0.0
-    activity: Activity = field(default_factory=Activity)
-    _num_queued_at_sample: int = 0
-    num_awaiting_prefill: int = 0
-    awaiting_tokens: int = 0
-    unseen_tokens: float = 0.0
-    total_separable_seconds: float = 0.0
-    total_received_seconds: float = 0.0
-    mirrored_decode_at: float = -math.inf
-    num_distant: float = 0.0
-    distant_tokens: float = 0.0
-    responses: Responses = field(default_factory=Responses)
-    sending_tokens: int = 0
-    kv_share: float = 1.0
-    adapters: Counter[str] = field(default_factory=Counter)
-    reported_steps: Mapping[int, StepTotals] = field(default_factory=dict)
-    steps_timed_at: float = -math.inf
-    prefills_timed_at: float = -math.inf
-    num_recent_handoffs: float = 0.0
-    num_recent_responses: float = 0.0
-    _prefill_slowdown: Slowdown = field(default_factory=Slowdown)
-    _step_slowdown: Slowdown = field(default_factory=Slowdown)
-    receiving_until: float = -math.inf
-    max_cached_tokens: float = math.inf
-    freed_at: float = -math.inf
-    _typical_seconds: float = 0.0  # What ``_queued_seconds`` would be without the queue scale of each prefill's prediction.
-    _correction: float = 1.0  # By how much the shared curve has grown while it had a queue.
-    _detached: list[tuple[float, float]] = field(default_factory=list)  # The predicted end and the time of each such prefill.
-
-    def times_steps(self, now: float) -> bool:
-        """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
-        return now < self.steps_timed_at + EXPIRY_SECONDS
-
-    def times_prefills(self, now: float) -> bool:
-        return now < self.prefills_timed_at + EXPIRY_SECONDS
+    def __init__(self) -> None:
+        self.speed = Speed()
+        self.prefills = PrefillQueue(self.speed)
+        self.decodes = DecodeLoad()
+        self.kv = KvUsage()
+        self.handoffs = Handoffs()
 
     def note_usage(self, used_tokens: float) -> None:
         """Compare the KV that the engine has in use with the prompts of its flights."""
-        self.unseen_tokens = max(0.0, used_tokens - self.decode_tokens - self.sending_tokens)
-        num_running = self.decode_tokens - self.awaiting_tokens
+        kv = self.kv
+        decodes = self.decodes
+        kv.unseen_tokens = max(0.0, used_tokens - decodes.decode_tokens - kv.sending_tokens)
+        num_running = decodes.decode_tokens - decodes.awaiting_tokens
         if used_tokens and num_running:
-            self.kv_share = min(1.0, used_tokens / num_running)
-
-    def predict_batch(self, mean_prompt_tokens: float) -> tuple[float, float]:
-        """Return the requests with which a response that starts soon would share its steps, and their prompt tokens."""
-        num_requests = self.num_decodes - self.num_distant + self.num_foreign
-        num_tokens = self.decode_tokens - self.distant_tokens + self.num_foreign * mean_prompt_tokens
-        return num_requests, num_tokens
-
-    def add_awaiting(self, count: int, num_tokens: int, distant_fraction: float) -> None:
-        """Add or remove a request that will decode here after its prefill."""
-        self.num_awaiting_prefill += count
-        self.awaiting_tokens += count * num_tokens
-        self.num_distant += count * distant_fraction
-        self.distant_tokens += count * distant_fraction * num_tokens
-        if not self.num_awaiting_prefill:  # Rounding errors must not outlast the queue.
-            self.num_distant = 0.0
-            self.distant_tokens = 0.0
-
-    def get_slowdown(self, now: float) -> float:
-        """Return its prefill time relative to the other instances of the model."""
-        return self._prefill_slowdown.get(now)
-
-    def get_step_slowdown(self, now: float) -> float:
-        """Return the same for its decode steps."""
-        return self._step_slowdown.get(now)
-
-    def learn_prefills(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
-        """Train the estimates, and correct the predictions of the prefills that are queued."""
-        earlier = self.get_queue_scale(now)
-        before = sum(count * fit.predict(*features) for features, _, count in timings)
-        self._prefill_slowdown.learn(fit, timings, now)
-        after = sum(count * fit.predict(*features) for features, _, count in timings)
-        if self.busy_until <= now and not self.num_prefills:
-            return
-        if before > 0 and after > 0:
-            self._correction *= after / before
-        growth = self.get_queue_scale(now) / earlier - 1
-        self.busy_until += growth * max(0.0, self.busy_until - now)
-        self._foreign_until += growth * self.get_foreign_seconds(now)
-        if not self.num_prefills:
-            self._correction = 1.0
-
-    def get_queue_scale(self, now: float) -> float:
-        """Return a factor that grows as much as the predictions of queued prefills do."""
-        return self._correction * self.get_slowdown(now)
-
-    def learn_steps(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
-        self._step_slowdown.learn(fit, timings, now)
-
-    def get_recent_prefill_seconds(self, window: float, now: float) -> float:
-        """Return the prefill time that it received within about the last ``window`` seconds."""
-        return self._recent_seconds * math.exp((self._recent_at - now) / window)
-
-    def has_prefill_since(self, since: float) -> bool:
-        """Return whether a prefill that it may still have was sent there at this time or later."""
-        return self._recent_at >= since and (self.num_prefills > 0 or self.busy_until > since)
-
-    def get_utilization(self, now: float) -> float:
-        """Return the fraction of the recent time for which it has received prefills, at most 1."""
-        share = self._recent_seconds * math.exp((self._recent_at - now) / self._recent_window) / self._recent_window
-        return min(share, 1.0)
-
-    def add_prefill(self, seconds: float, window: float, now: float) -> None:
-        if not self.num_prefills:
-            self._sample_since = now
-            self._queued_seconds = 0.0
-            self._typical_seconds = 0.0
-        self.num_prefills += 1
-        self._queued_seconds += seconds
-        self._typical_seconds += seconds / self.get_queue_scale(now)
-        self.total_prefill_seconds += seconds
-        self.activity.add_prefill(max(0.0, self.busy_until - now), now)
-        self.busy_until = max(self.busy_until, now) + seconds
-        self._recent_seconds = self.get_recent_prefill_seconds(window, now) + seconds
-        self._recent_at = now
-        self._recent_window = window
-
-    def remove_prefill(self, seconds: float, now: float, *, is_complete: bool, slowdown: float = 1.0) -> None:
-        """Remove a prefill that was predicted at the queue scale ``slowdown``. If it completed, the next starts now."""
-        self.num_prefills -= 1
-        self._queued_seconds -= seconds
-        self._typical_seconds -= seconds / slowdown
-        if not is_complete:
-            self._recent_seconds = max(0.0, self._recent_seconds - seconds)
-        # Detached prefills that were queued behind this one have made no progress meanwhile.
-        detached_seconds = sum(min(length, end - now) for end, length in self._detached if end > now)
-        self._foreign_until = max(self._foreign_until, now + detached_seconds)
-        restarted = self._foreign_until + self._typical_seconds * self.get_queue_scale(now)
-        if not self.num_prefills:
-            self._correction = 1.0
-        self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
-        self._update_activity(now)
-
-    def lengthen_prefill(self, seconds: float, slowdown: float, now: float, *, is_detached: bool) -> None:
-        """Add to the predicted time of a prefill that has not started."""
-        self.total_prefill_seconds += seconds
-        self.busy_until = max(self.busy_until, now) + seconds
-        if is_detached:
-            self._foreign_until = max(self._foreign_until, now) + seconds
-        else:
-            self._queued_seconds += seconds
-            self._typical_seconds += seconds / slowdown
-
-    def detach_prefill(self, seconds: float, now: float) -> None:
-        """Let a prefill whose end will not be reported leave the queue at its predicted time."""
-        self.num_prefills -= 1
-        self._queued_seconds -= seconds
-        self._typical_seconds -= seconds / self.get_queue_scale(now)
-        self._foreign_until = max(now, self._foreign_until) + seconds
-        self._detached = [(end, length) for end, length in self._detached if end > now]
-        self._detached.append((self.busy_until, seconds))
-        self._update_activity(now)
-
-    def cancel_detached(self, seconds: float, now: float) -> None:
-        """Remove what is left of a detached prefill whose request has ended."""
-        seconds_left = seconds
-        while seconds_left > 0 and self._detached:  # The last ones end that much sooner, whichever request it was.
-            end, length = self._detached.pop()
-            if length > seconds_left:
-                self._detached.append((end - seconds_left, length - seconds_left))
-            seconds_left -= length
-        seconds = min(seconds, self.get_foreign_seconds(now))
-        self._foreign_until -= seconds
-        self.busy_until -= seconds
-        self._update_activity(now)
-
-    def get_foreign_seconds(self, now: float) -> float:
-        """Return what is left of the prefills whose end this router will not see."""
-        return max(0.0, self._foreign_until - now)
-
-    def get_mirrored_seconds(self, now: float) -> float:
-        """Return what is left of the prefills that other routers have reported."""
-        if not self.num_prefills or self._queued_seconds <= 0:
-            return 0.0
-        seconds = max(0.0, self.busy_until - now - self.get_foreign_seconds(now))
-        return seconds * self.mirrored_prefill_seconds / self._queued_seconds
-
-    def set_foreign_prefills(self, seconds: float, now: float) -> None:
-        """Replace the prefill time that requests from elsewhere add to the queue."""
-        self.busy_until = max(now, self.busy_until - max(0.0, self._foreign_until - now)) + seconds
-        self._foreign_until = now + seconds
-        self._update_activity(now)
-
-    def _update_activity(self, now: float) -> None:
-        if not self.num_prefills:  # Otherwise it is busy until the last one ends, whatever was predicted.
-            self.activity.update(self.busy_until, now)
-
-    def spoil_sample(self) -> None:
-        """Report that one of several prefills was aborted. Another may be half done, so no sample can start until one ends."""
-        self._sample = None
-        self._sample_size += 1
-
-    def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
-        """Train ``fit`` with the prefill that was just removed. Pass None if its time does not reflect the engine's speed."""
-        total = self._sample
-        total = self._sample = total and features and (total[0] + features[0], total[1] + features[1], total[2] + features[2])
-        self._sample_size += 1
-        num_needed = max(min(_PREFILLS_PER_SAMPLE, fit.num_samples), self._num_queued_at_sample)
-        if self.num_prefills and self._sample_size < num_needed:
-            return
-        if total and now > self._sample_since and not self.times_prefills(now):
-            self.learn_prefills(fit, [(total, now - self._sample_since, RESPONSE_WEIGHT)], now)
-        self._sample = (0.0, 0.0, 0.0)
-        self._sample_size = 0
-        self._num_queued_at_sample = self.num_prefills
-        self._sample_since = now
+            kv.kv_share = min(1.0, used_tokens / num_running)

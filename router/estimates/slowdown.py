@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from operator import itemgetter
 
-from kvferry.router.estimates.fits import FADE_SECONDS, MIN_SECONDS, LinearFit
+from kvferry.common.protocol.steps import StepTotals
+from kvferry.router.estimates.fits import EXPIRY_SECONDS, FADE_SECONDS, MIN_SECONDS, LinearFit
 
 Timing = tuple[Sequence[float], float, float]
 """The features of some similar steps, the seconds that each took, and their number."""
@@ -69,3 +71,37 @@ class Slowdown:
         self._fit = fit
         self._coefficients = fit.coefficients
         self._predicted = max(fit.predict(*self._features), MIN_SECONDS)
+
+
+@dataclass(slots=True)
+class Speed:
+    """How fast one instance is, relative to the curves of its model.
+
+    Attributes:
+        reported_steps: Its last report of its steps.
+        steps_timed_at: When a report last had new decode steps. ``prefills_timed_at`` is the same for steps with prompts.
+    """
+
+    reported_steps: Mapping[int, StepTotals] = field(default_factory=dict)
+    steps_timed_at: float = -math.inf
+    prefills_timed_at: float = -math.inf
+    prefill_slowdown: Slowdown = field(default_factory=Slowdown)
+    _step_slowdown: Slowdown = field(default_factory=Slowdown)
+
+    def times_steps(self, now: float) -> bool:
+        """Return whether the engine times its own decode steps. Otherwise the router times its responses."""
+        return now < self.steps_timed_at + EXPIRY_SECONDS
+
+    def times_prefills(self, now: float) -> bool:
+        return now < self.prefills_timed_at + EXPIRY_SECONDS
+
+    def get_slowdown(self, now: float) -> float:
+        """Return its prefill time relative to the other instances of the model."""
+        return self.prefill_slowdown.get(now)
+
+    def get_step_slowdown(self, now: float) -> float:
+        """Return the same for its decode steps."""
+        return self._step_slowdown.get(now)
+
+    def learn_steps(self, fit: LinearFit, timings: Sequence[Timing], now: float) -> None:
+        self._step_slowdown.learn(fit, timings, now)

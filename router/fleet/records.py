@@ -103,7 +103,7 @@ class Record:
     @property
     def cache_fill(self) -> float:
         """The part of its prefix cache that prompts have filled, or 0 if its size is unknown."""
-        return self.cache.measure_fill(self.backlog.max_cached_tokens)
+        return self.cache.measure_fill(self.backlog.kv.max_cached_tokens)
 
     @property
     def is_decoding(self) -> bool:

@@ -422,7 +422,7 @@ class Suspicion:
 
 
 def _is_shared(record: Record) -> bool:
-    return record.load + record.backlog.num_foreign > 1
+    return record.load + record.backlog.decodes.num_foreign > 1
 
 
 def _find_work(name: str, pair: Pair) -> Work:

@@ -49,6 +49,7 @@ def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float
 
 def may_bypass_flood(record: Record, forecast: Forecast) -> bool:
     """Return whether a decode instance may compute a short prompt, because another tenant keeps the prefill instances busy."""
-    if not forecast.demand.has_right_of_way or record.backlog.activity.get_busy_fraction(forecast.now) > _MAX_BYPASS_SHARE:
+    activity = record.backlog.prefills.activity
+    if not forecast.demand.has_right_of_way or activity.get_busy_fraction(forecast.now) > _MAX_BYPASS_SHARE:
         return False
     return forecast.predict_work(forecast.plan_prefill(record)) <= forecast.profile.brief_prefill_seconds

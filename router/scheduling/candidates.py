@@ -81,7 +81,8 @@ def prefer_free_slots(classes: list[Candidates]) -> list[Candidates]:
     has_free_slot = False
     for candidates in classes:
         for record in candidates.decodes:
-            num_requests = record.backlog.num_decodes - record.backlog.num_distant + record.backlog.num_foreign
+            load = record.backlog.decodes
+            num_requests = load.num_decodes - load.num_distant + load.num_foreign
             if num_requests >= record.batch.num_slots:
                 fills[record] = num_requests / record.batch.num_slots
             else:

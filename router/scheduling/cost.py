@@ -138,9 +138,9 @@ class Pricing:
         """Return the terms ``tpot``, ``batch`` and ``mixing``."""
         forecast = self._forecast
         response = forecast.response
-        backlog = record.backlog
+        decodes = record.backlog.decodes
         tpot = response.tpot_price * outlook.tpot
-        others_price = backlog.responses.tpot_price + backlog.num_foreign * response.tpot_price
+        others_price = decodes.responses.tpot_price + decodes.num_foreign * response.tpot_price
         overlap = min(1.0, response.num_tokens / outlook.mean_tokens)
         batch = others_price * overlap * outlook.added_tpot
         mixing = 0.0
@@ -158,7 +158,7 @@ class Pricing:
         # A request slows the others on its rank as much as they slow it.
         request_cost = 2 * forecast.response.tpot_price * forecast.assess(option.decode).added_tpot * option.decode.num_ranks
         queued_cost = request_cost if record is option.decode else forecast.profile.prefill_seconds.value
-        prefill_miss = self._cold_seconds * (1 + _predict_busy_period(record.backlog.get_utilization(forecast.now)))
+        prefill_miss = self._cold_seconds * (1 + _predict_busy_period(record.backlog.prefills.get_utilization(forecast.now)))
         decode_miss = self._cold_seconds * _DECODE_COPY_WEIGHT
         return _divide_capped(prefill_miss, queued_cost), _divide_capped(decode_miss, request_cost)
 
@@ -168,16 +168,16 @@ class Pricing:
             return known
         forecast = self._forecast
         record = plan.record
-        backlog = record.backlog
+        decodes = record.backlog.decodes
         seconds = forecast.predict_work(plan)
         stall = 0.0
         if record.instance.role.decodes:
-            stall_price = backlog.responses.stall_price + backlog.num_foreign * forecast.response.stall_price
+            stall_price = decodes.responses.stall_price + decodes.num_foreign * forecast.response.stall_price
             outlook = forecast.assess(record)
             # Data-parallel ranks step together, so a prefill stalls them all. Those that prefill meanwhile share the blame.
             num_prefilling = 1 + (record.num_ranks - 1) * outlook.busy_share
             stall = self._stall_weight * seconds * stall_price / num_prefilling / max(1.0, outlook.fill) / self._urgency
-        compute_weight = weigh_later_prompts(backlog.get_utilization(forecast.now), self._load)
+        compute_weight = weigh_later_prompts(record.backlog.prefills.get_utilization(forecast.now), self._load)
         copy = 0.0
         spreading = 0.0
         own_hit = max(forecast.get_hit_ratio(record), forecast.demand.stored_ratios.get(record.instance.name, 0.0))
@@ -201,7 +201,7 @@ class Pricing:
 
     def _relieves_holder(self, record: Record) -> bool:
         """Return whether a copy would take only free room, while the prefix's holder would evict live conversations."""
-        is_known = record.backlog.max_cached_tokens < math.inf
+        is_known = record.backlog.kv.max_cached_tokens < math.inf
         return is_known and self._price_eviction(self._holder) > 0 and self._forecast.predict_eviction(record) is None
 
     def _is_batch_underused(self, record: Record, missed: float) -> bool:
@@ -217,10 +217,11 @@ class Pricing:
         This is the rule for renting or buying, because the router cannot know how many requests will follow.
         """
         now = self._forecast.now
-        holder = self._holder.backlog
-        if holder.activity.get_waited_seconds(now) < 2 * copied_seconds:
+        holder = self._holder.backlog.prefills.activity
+        activity = record.backlog.prefills.activity
+        if holder.get_waited_seconds(now) < 2 * copied_seconds:
             return False
-        return MIN_CLEAR_RATIO * record.backlog.activity.get_busy_seconds(now) < holder.activity.get_busy_seconds(now)
+        return MIN_CLEAR_RATIO * activity.get_busy_seconds(now) < holder.get_busy_seconds(now)
 
 
 def _count_arrivals(forecast: Forecast, load: PrefillLoad) -> float:

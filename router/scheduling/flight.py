@@ -93,7 +93,7 @@ class Flight:
         self._training = Training(forecast, prediction)
         self._response = forecast.response
         self.queued_seconds = _predict_queued_seconds(forecast, prediction.plan)
-        self._slowdown = self.prefill.backlog.get_queue_scale(forecast.now)
+        self._slowdown = self.prefill.backlog.prefills.get_queue_scale(forecast.now)
         self._is_queued = True
         self._detached_until = -math.inf  # The predicted end of a prefill whose real end is not seen.
         self._distant_fraction = self._predict_distant_fraction()
@@ -138,34 +138,34 @@ class Flight:
         if self.holds_prefill:
             self._add_sending(1)
         self._add_decode(1)
-        self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
+        self.prefill.backlog.decodes.streams.add_stall(now + plan.queue, plan.compute, now)
         self._stream.start = now + (plan.seconds if self.prefill is self.decode else prediction.ttft)
-        self.decode.backlog.streams[self._stream] = None
+        self.decode.backlog.decodes.streams[self._stream] = None
         self._training.learn_request(seconds)
-        self.prefill.backlog.add_prefill(seconds, self._profile.window_seconds, now)
+        self.prefill.backlog.prefills.add_prefill(seconds, self._profile.window_seconds, now)
         shows_first_token = self.demand.streams or self.demand.max_output_tokens == 1
         if self.pair.is_aggregated and (self.demand.aggregated or not shows_first_token):
-            self.prefill.backlog.detach_prefill(seconds, now)
-            self._detached_until = self.prefill.backlog.busy_until
+            self.prefill.backlog.prefills.detach_prefill(seconds, now)
+            self._detached_until = self.prefill.backlog.prefills.busy_until
             self._is_queued = False
         elif self.is_mirrored:
-            self.prefill.backlog.mirrored_prefill_seconds += seconds
+            self.prefill.backlog.prefills.mirrored_prefill_seconds += seconds
         if self._is_queued:
             self._add_awaiting(1)
         self._expect_progress(self.prefill, now + prediction.ttft, is_seen=self._is_queued)
-        self.decode.backlog.num_recent_responses += 1
+        self.decode.backlog.handoffs.num_recent_responses += 1
         if self.is_mirrored and not self.demand.aggregated:
-            self.decode.backlog.mirrored_decode_at = now
+            self.decode.backlog.decodes.mirrored_decode_at = now
         if plan.source:
             fetched_at = now + plan.queue + plan.fetch
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, fetched_at, is_fetch=True)
         if self.prefill is not self.decode:
-            self.prefill.backlog.num_recent_handoffs += 1
-            self.prefill.backlog.total_separable_seconds += seconds
+            self.prefill.backlog.handoffs.num_recent_handoffs += 1
+            self.prefill.backlog.handoffs.total_separable_seconds += seconds
             self._received_seconds = self._network.predict_typical_seconds(
                 self._training.num_sent * self._profile.kv_bytes_per_token.value
             )
-            self.decode.backlog.total_received_seconds += self._received_seconds
+            self.decode.backlog.handoffs.total_received_seconds += self._received_seconds
             end = now + plan.seconds + prediction.transfer
             self._transfer = self._network.open(self.pair.prefill, self.pair.decode, end - prediction.wire, end)
         self._note(Progress.DISPATCHED, now)
@@ -179,7 +179,9 @@ class Flight:
         self.queued_seconds += added_seconds
         if not self._is_queued:
             self._detached_until = max(self._detached_until, forecast.now) + added_seconds
-        self.prefill.backlog.lengthen_prefill(added_seconds, self._slowdown, forecast.now, is_detached=not self._is_queued)
+        self.prefill.backlog.prefills.lengthen_prefill(
+            added_seconds, self._slowdown, forecast.now, is_detached=not self._is_queued
+        )
 
     def prefill_done(
         self, now: float, prompt_tokens: int = 0, cached_tokens: int | None = None, *, is_sending: bool = False
@@ -200,7 +202,7 @@ class Flight:
             self._training.note_batch(now)
             if self._transfer and Progress.FIRST_TOKEN not in self.times:
                 self._stream.start = now + self.prediction.transfer
-                self._training.has_queued = self.decode.backlog.busy_until > now
+                self._training.has_queued = self.decode.backlog.prefills.busy_until > now
                 self._expect_progress(self.decode, self._stream.start + self.prediction.first_step, is_seen=self.demand.streams)
             if self._transfer and Progress.TRANSFER_DONE not in self.times:
                 self._transfer.end = now + self.prediction.transfer
@@ -247,7 +249,7 @@ class Flight:
             stream = self._stream
             stream.start = now
             stream.is_awaited = False
-            stream.stalled = max(0.0, self.decode.backlog.busy_until - now)
+            stream.stalled = max(0.0, self.decode.backlog.prefills.busy_until - now)
             self._training.note_batch(now)
 
     def finish(self, now: float, output_tokens: int = 0) -> None:
@@ -260,19 +262,19 @@ class Flight:
         self.recall = None
         self.release_prefill(now)
         if now < self._detached_until:
-            self.prefill.backlog.cancel_detached(min(self.queued_seconds, self._detached_until - now), now)
+            self.prefill.backlog.prefills.cancel_detached(min(self.queued_seconds, self._detached_until - now), now)
         self.on_report("finish", output_tokens, now - self.times[Progress.DISPATCHED])
         for transfer in filter(None, (self._fetch, self._transfer)):
             self._network.close(transfer)
         if output_tokens > 0:
             self.decode.batch.note_served(self.times[Progress.DISPATCHED], now)
-            self.decode.backlog.freed_at = now
+            self.decode.backlog.decodes.freed_at = now
         if output_tokens > 0 and not self.demand.aggregated:
             length = max(1.0, output_tokens / self.demand.num_samples)
             prefilled_at = self._true_times.get(Progress.PREFILL_DONE)
             first_token_at = self._true_times.get(Progress.FIRST_TOKEN)
             self._training.learn_response(length, prefilled_at, first_token_at, now - self.lag)
-        self.decode.backlog.streams.pop(self._stream, None)
+        self.decode.backlog.decodes.streams.pop(self._stream, None)
         self._add_decode(-1)
         was_computed = output_tokens > 0 or Progress.PREFILL_DONE in self.times or Progress.FIRST_TOKEN in self.times
         if not (was_computed or self.demand.only):
@@ -285,8 +287,8 @@ class Flight:
         if not 0 < unused_seconds <= seconds:
             return
         fraction = unused_seconds / seconds
-        self.prefill.backlog.total_prefill_seconds -= unused_seconds
-        self.decode.backlog.total_received_seconds -= fraction * self._received_seconds
+        self.prefill.backlog.prefills.total_prefill_seconds -= unused_seconds
+        self.decode.backlog.handoffs.total_received_seconds -= fraction * self._received_seconds
         self._training.retract_stall(seconds)
 
     def _predict_distant_fraction(self) -> float:
@@ -300,7 +302,7 @@ class Flight:
         """Note when an instance should have worked. ``is_seen`` says whether the router would notice that without a report."""
         batch = record.batch
         if not is_seen:
-            if record.backlog.used_tokens is not None:
+            if record.backlog.kv.used_tokens is not None:
                 batch.report_due_at = min(batch.report_due_at, due_at + _REPORT_LAG_SECONDS)
             due_at += (self.demand.max_output_tokens or math.inf) * self.prediction.tpot
         batch.due_at = min(batch.due_at, due_at)
@@ -313,27 +315,28 @@ class Flight:
 
     def _add_decode(self, count: int) -> None:
         self._add_load(self.decode, count)
-        backlog = self.decode.backlog
+        decodes = self.decode.backlog.decodes
+        kv = self.decode.backlog.kv
         if count < 0:  # Its output has left the KV cache since the last report.
-            backlog.unseen_tokens -= backlog.unseen_tokens / (backlog.num_decodes + backlog.num_foreign)
-        backlog.num_decodes += count
-        backlog.responses.add(count, self._response, self.demand.num_samples, self.num_tokens)
-        if not backlog.num_decodes:  # Rounding errors must not outlast the batch.
-            backlog.responses = Responses()
-        backlog.decode_tokens += count * self.num_tokens
+            kv.unseen_tokens -= kv.unseen_tokens / (decodes.num_decodes + decodes.num_foreign)
+        decodes.num_decodes += count
+        decodes.responses.add(count, self._response, self.demand.num_samples, self.num_tokens)
+        if not decodes.num_decodes:  # Rounding errors must not outlast the batch.
+            decodes.responses = Responses()
+        decodes.decode_tokens += count * self.num_tokens
         if self.is_mirrored:
-            backlog.num_mirrored_decodes += count
-            backlog.mirrored_tokens += count * self.num_tokens
+            decodes.num_mirrored_decodes += count
+            decodes.mirrored_tokens += count * self.num_tokens
 
     def _add_awaiting(self, count: int) -> None:
-        backlog = self.decode.backlog
-        backlog.add_awaiting(count, self.num_tokens, self._distant_fraction)
+        decodes = self.decode.backlog.decodes
+        decodes.add_awaiting(count, self.num_tokens, self._distant_fraction)
         if self._distant_fraction:
-            backlog.responses.add(-count * self._distant_fraction, self._response, self.demand.num_samples, self.num_tokens)
+            decodes.responses.add(-count * self._distant_fraction, self._response, self.demand.num_samples, self.num_tokens)
 
     def _add_sending(self, count: int) -> None:
         self._add_load(self.prefill, count)
-        self.prefill.backlog.sending_tokens += count * self.num_tokens
+        self.prefill.backlog.kv.sending_tokens += count * self.num_tokens
 
     def _add_load(self, record: Record, count: int) -> None:
         record.load += count
@@ -344,9 +347,9 @@ class Flight:
         if self.demand.is_adapter:
             name = self.demand.model
             record.batch.foreign_adapters.discard(name)
-            record.backlog.adapters[name] += count
-            if not record.backlog.adapters[name]:
-                del record.backlog.adapters[name]
+            record.backlog.decodes.adapters[name] += count
+            if not record.backlog.decodes.adapters[name]:
+                del record.backlog.decodes.adapters[name]
 
     def _note(self, progress: Progress, now: float) -> bool:
         if progress in self.times or Progress.FINISHED in self.times:
@@ -360,14 +363,14 @@ class Flight:
         self._is_queued = False
         self._add_awaiting(-1)
         if self.is_mirrored:
-            self.prefill.backlog.mirrored_prefill_seconds -= self.queued_seconds
-        backlog = self.prefill.backlog
+            self.prefill.backlog.prefills.mirrored_prefill_seconds -= self.queued_seconds
+        prefills = self.prefill.backlog.prefills
         is_complete = Progress.PREFILL_DONE in self.times
-        backlog.remove_prefill(self.queued_seconds, now, is_complete=is_complete, slowdown=self._slowdown)
-        if backlog.num_prefills and not is_complete:
-            backlog.spoil_sample()
+        prefills.remove_prefill(self.queued_seconds, now, is_complete=is_complete, slowdown=self._slowdown)
+        if prefills.num_prefills and not is_complete:
+            prefills.spoil_sample()
         else:
-            backlog.learn(self._profile.prefill, features, now)
+            prefills.learn(self._profile.prefill, features, now)
         if self._fetch:
             self._network.close(self._fetch)
 

@@ -231,26 +231,25 @@ class Forecast:
 
     def predict_misses(self, plan: PrefillPlan, objective: float, limit: float) -> float:
         """Return how many responses on its instance a prefill would push beyond a TPOT bound, or any number above ``limit``."""
-        backlog = plan.record.backlog
+        decodes = plan.record.backlog.decodes
         lengths = self.profile.output_steps
         step = self.predict_step(plan.record) / self.profile.tokens_per_step.value
         if not 0 < step < objective:
-            return backlog.num_decodes + backlog.num_foreign
+            return decodes.num_decodes + decodes.num_foreign
         now = self.now
         slack = objective - step
-        misses = backlog.streams.predict_misses(
-            lengths, now + plan.queue, plan.compute, step=step, slack=slack, limit=limit, now=now
-        )
-        if backlog.num_foreign and plan.record.instance.role.decodes:
+        start = now + plan.queue
+        misses = decodes.streams.predict_misses(lengths, start, plan.compute, step=step, slack=slack, limit=limit, now=now)
+        if decodes.num_foreign and plan.record.instance.role.decodes:
             # Other routers' responses have unknown ages. A shorter one is less likely to be running.
             num_needed = plan.compute / slack
             weight = min(1.0, num_needed / self.profile.output_tokens.value)
-            misses += backlog.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)
+            misses += decodes.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)
         return misses
 
     def predict_eviction(self, record: Record) -> Eviction | None:
         num_new_tokens = self._count_rest(self.get_hit_ratio(record))
-        return record.cache.predict_eviction(num_new_tokens, record.backlog.max_cached_tokens)
+        return record.cache.predict_eviction(num_new_tokens, record.backlog.kv.max_cached_tokens)
 
     def predict_lost_tokens(self, record: Record) -> float:
         """Return the tokens that later requests will recompute because this prompt has taken their room in an instance's cache.
@@ -277,22 +276,23 @@ class Forecast:
         return seconds
 
     def _predict_compute(self, record: Record, missing: int) -> float:
-        return (self._computes.get(missing) or self._predict_typical(missing)) * record.backlog.get_slowdown(self.now)
+        return (self._computes.get(missing) or self._predict_typical(missing)) * record.backlog.speed.get_slowdown(self.now)
 
     def _predict_queue(self, record: Record) -> float:
-        queue = record.backlog.busy_until - self.now
+        queue = record.backlog.prefills.busy_until - self.now
         if queue >= 0:
             return queue
         # The longer a prefill is overdue, the longer it is likely to go on.
-        return -queue / 2 if record.backlog.num_prefills else 0.0
+        return -queue / 2 if record.backlog.prefills.num_prefills else 0.0
 
     def _assess(self, record: Record, num_added: int) -> Outlook:
         profile = self.profile
-        backlog = record.backlog
+        prefills = record.backlog.prefills
+        decodes = record.backlog.decodes
         num_samples = self.demand.num_samples
         length = self.response.num_tokens
         occupancy = measure_occupancy(record, profile)
-        prompt_kv = backlog.kv_share * self.num_tokens
+        prompt_kv = record.backlog.kv.kv_share * self.num_tokens
         fill = occupancy.measure_fill(num_added * num_samples, num_added * (prompt_kv + num_samples * length / 2))
         own_context = num_samples * (self.num_tokens + length / 2)
         num_sequences = occupancy.num_sequences + num_added * num_samples
@@ -302,22 +302,22 @@ class Forecast:
         num_batches: float = record.num_ranks
         if fill > 1:  # The requests take turns, but its own samples run together.
             num_batches *= min(fill, 1 + num_others / num_samples)
-        slowdown = backlog.get_step_slowdown(self.now)
+        slowdown = record.backlog.speed.get_step_slowdown(self.now)
         step = slowdown * profile.predict_step(num_sequences / num_batches, context / num_batches)
         step_before = slowdown * profile.predict_step(num_others / num_batches, (context - own_context) / num_batches)
-        busy_share = min(backlog.get_utilization(self.now), MAX_BUSY_SHARE) if backlog.total_prefill_seconds else 0.0
+        busy_share = min(prefills.get_utilization(self.now), MAX_BUSY_SHARE) if prefills.total_prefill_seconds else 0.0
         tokens_per_step = profile.tokens_per_step.value * (1 - busy_share)
 
-        num_known = occupancy.num_sequences - backlog.num_foreign
-        mean_tokens = max(1.0, backlog.responses.num_tokens / num_known) if num_known > 0 else length
+        num_known = occupancy.num_sequences - decodes.num_foreign
+        mean_tokens = max(1.0, decodes.responses.num_tokens / num_known) if num_known > 0 else length
         room_wait = 0.0
         prefill_wait = 0.0
-        if (fill > 1 or self.demand.is_adapter) and record.load + backlog.num_foreign + num_added > 1:
+        if (fill > 1 or self.demand.is_adapter) and record.load + decodes.num_foreign + num_added > 1:
             # The same length applies to all instances. One with shorter predictions would otherwise draw the whole queue.
             lifetime = profile.expected_tokens.value * step / profile.tokens_per_step.value
-            oldest = None if backlog.num_foreign else next(iter(backlog.streams), None)
+            oldest = None if decodes.num_foreign else next(iter(decodes.streams), None)
             if oldest:  # The responses may be much longer than predicted.
-                lifetime = max(lifetime, self.now - max(oldest.start, backlog.freed_at))
+                lifetime = max(lifetime, self.now - max(oldest.start, decodes.freed_at))
             # An adapter keeps its slot until its last response has ended, so long ones on this instance do count there.
             adapter_lifetime = max(lifetime, mean_tokens * step / profile.tokens_per_step.value)
             adapter_wait = adapter_lifetime * self._count_adapter_rounds(record)

@@ -71,8 +71,8 @@ def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -
     for record in records:
         num_requests = record.load
         # Other routers' requests count only for decode, because a count of prefills is soon outdated.
-        if record.backlog.num_foreign and record.instance.role.decodes:
-            num_requests += record.backlog.num_foreign
+        if record.backlog.decodes.num_foreign and record.instance.role.decodes:
+            num_requests += record.backlog.decodes.num_foreign
         if record.instance.name in hits:
             hit = hits[record.instance.name]
             adjusted.append((num_requests / record.num_ranks - weight * hit, -hit, record.last_chosen, record))

@@ -40,17 +40,17 @@ class Round:
         self._load = PrefillLoad()
         self._wire_seconds: dict[Record, float] = {}
         self._sending_until = now
-        backlog = source.backlog
+        decodes = source.backlog.decodes
         # An engine preempts its newest streams, which then have no KV to move. They go on once older ones have made room.
-        num_own = backlog.num_decodes - backlog.num_mirrored_decodes - backlog.num_awaiting_prefill
-        mean_samples = 1 + backlog.responses.num_extra_samples / max(1, backlog.num_decodes)
-        self._num_preempted = min(source.batch.num_waiting - backlog.num_awaiting_prefill, num_own * mean_samples // 2)
+        num_own = decodes.num_decodes - decodes.num_mirrored_decodes - decodes.num_awaiting_prefill
+        mean_samples = 1 + decodes.responses.num_extra_samples / max(1, decodes.num_decodes)
+        self._num_preempted = min(source.batch.num_waiting - decodes.num_awaiting_prefill, num_own * mean_samples // 2)
         pool = scheduler.pools.find(source)
-        if pool is None or source.duty is None or source.is_isolated or backlog.num_decodes <= backlog.num_mirrored_decodes:
+        if pool is None or source.duty is None or source.is_isolated or decodes.num_decodes <= decodes.num_mirrored_decodes:
             return
         others = [each for each in pool.records if each is not source and _may_receive(each)]
-        length = round(backlog.responses.num_tokens / (backlog.num_decodes + backlog.responses.num_extra_samples))
-        typical = Demand(pool.model, prompt_tokens=backlog.decode_tokens // backlog.num_decodes, min_output_tokens=length)
+        length = round(decodes.responses.num_tokens / (decodes.num_decodes + decodes.responses.num_extra_samples))
+        typical = Demand(pool.model, prompt_tokens=decodes.decode_tokens // decodes.num_decodes, min_output_tokens=length)
         forecast = self._create_forecast(typical, now)
         if others:
             shortlists = Shortlists(pool.records, others, forecast, 0.0)
@@ -67,7 +67,7 @@ class Round:
     def reserve_link(self, target: Record, now: float) -> None:
         """Note the start of the move that :meth:`choose_target` has just proposed. Later ones on its links wait for it."""
         self._sending_until = now + self._wire_seconds[target]
-        target.backlog.receiving_until = self._sending_until
+        target.backlog.handoffs.receiving_until = self._sending_until
 
     def choose_target(
         self, demand: Demand, num_tokens: int, num_generated: float, num_left: float, targets: Iterable[Record], now: float
@@ -110,7 +110,7 @@ class Round:
             wire = forecast.network.predict_seconds(source.instance, target.instance, num_bytes, now, now)
             if not num_bytes:
                 wire = forecast.guess_wire_seconds(source, target)
-            wire += max(0.0, target.backlog.receiving_until - now, self._sending_until - now)
+            wire += max(0.0, target.backlog.handoffs.receiving_until - now, self._sending_until - now)
             self._wire_seconds[target] = wire
             cost += stall_price * (there.queue + wire + _PAUSE_STEPS * there.step)
             if MIN_CLEAR_RATIO * wire < MOVE_SECONDS and MIN_CLEAR_RATIO * cost < staying:
@@ -120,5 +120,5 @@ class Round:
 
 def _may_receive(record: Record) -> bool:
     """An instance gets no stream before its first step, which can take many seconds."""
-    has_worked = record.batch.worked_at > -math.inf or bool(record.backlog.reported_steps)
+    has_worked = record.batch.worked_at > -math.inf or bool(record.backlog.speed.reported_steps)
     return has_worked and record.instance.role.decodes and not record.is_isolated

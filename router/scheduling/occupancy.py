@@ -29,24 +29,25 @@ class Occupancy(NamedTuple):
 
 def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
     """Combine an instance's last report with what the routers have sent it since."""
-    backlog = record.backlog
-    responses = backlog.responses
-    num_requests, num_prompt_tokens = backlog.predict_batch(profile.prompt_tokens.value)
+    decodes = record.backlog.decodes
+    kv = record.backlog.kv
+    responses = decodes.responses
+    num_requests, num_prompt_tokens = decodes.predict_batch(profile.prompt_tokens.value)
     num_grown = responses.num_tokens / 2
-    num_held = backlog.decode_tokens - backlog.distant_tokens if backlog.used_tokens else num_prompt_tokens
+    num_held = decodes.decode_tokens - decodes.distant_tokens if kv.used_tokens else num_prompt_tokens
     return Occupancy(
         num_requests + responses.num_extra_samples,
         num_prompt_tokens + responses.extra_context_tokens + num_grown,
-        backlog.kv_share * (num_held + backlog.sending_tokens) + max(num_grown, backlog.unseen_tokens),
+        kv.kv_share * (num_held + kv.sending_tokens) + max(num_grown, kv.unseen_tokens),
         record.batch.num_slots,
-        min(backlog.capacity_tokens, record.instance.max_tokens) or 1,
+        min(kv.capacity_tokens, record.instance.max_tokens) or 1,
     )
 
 
 def count_adapters(record: Record) -> float:
     """Return the adapters that want one of the slots of each data-parallel rank."""
-    return (len(record.backlog.adapters) + len(record.batch.foreign_adapters)) / record.num_ranks
+    return (len(record.backlog.decodes.adapters) + len(record.batch.foreign_adapters)) / record.num_ranks
 
 
 def has_adapter(record: Record, name: str) -> bool:
-    return name in record.backlog.adapters or name in record.batch.foreign_adapters
+    return name in record.backlog.decodes.adapters or name in record.batch.foreign_adapters

@@ -87,7 +87,7 @@ class Recalls:
         for flight in flights:
             # The waiting requests may be unknown ones behind the earliest prompt, which is then being computed.
             may_run = waits_for_prompt and flight in prompts[-1:] and not surely_waits(flight)
-            num_unknown = source.backlog.num_foreign if may_run else 0
+            num_unknown = source.backlog.decodes.num_foreign if may_run else 0
             if num_left >= num_unknown + flight.num_sequences:
                 waiting.append(flight)
             num_left -= flight.num_sequences
@@ -188,7 +188,7 @@ def _predict_staying(flight: Flight, forecast: Forecast, later_seconds: float) -
     room_wait = here.room_wait
     if flight.holds_prefill and flight.host.batch.num_running >= flight.host.batch.num_slots:
         room_wait = forecast.assess(flight.host).prefill_wait  # It is no member of its sender's batch.
-    ahead = flight.host.backlog.busy_until - forecast.now - later_seconds - flight.queued_seconds
+    ahead = flight.host.backlog.prefills.busy_until - forecast.now - later_seconds - flight.queued_seconds
     if _lacks_adapter_slot(flight):
         # The prompts ahead may take the adapter slots first, and later ones may keep them. So waiting brings it no closer.
         room_wait = max(waited, room_wait + max(0.0, ahead))
@@ -218,6 +218,6 @@ def _has_free_slot(record: Record, now: float) -> bool:
 
 def _is_idle(record: Record, now: float) -> bool:
     """Return whether a pooled instance has no work, except for requests whose KV is still elsewhere."""
-    backlog = record.backlog
-    has_work = backlog.num_prefills or backlog.num_foreign or backlog.num_decodes > backlog.num_awaiting_prefill
+    decodes = record.backlog.decodes
+    has_work = record.backlog.prefills.num_prefills or decodes.num_foreign or decodes.num_decodes > decodes.num_awaiting_prefill
     return _is_usable(record, now) and not has_work

@@ -26,7 +26,7 @@ class Residency:
             record = self._registry.records.get(name)
             max_ratio = 1.0
             if record and record.cache_fill == 1 and name not in with_stores:
-                max_ratio = record.cache.match(prefixes, record.backlog.max_cached_tokens)
+                max_ratio = record.cache.match(prefixes, record.backlog.kv.max_cached_tokens)
             if max_ratio:
                 kept[name] = min(ratio, max_ratio)
         return kept

@@ -124,8 +124,8 @@ class Scheduler:
         records = [self.registry.records[name] for name in names if name in self.registry.records]
         caches = {}
         for record in records:
-            if record.instance.role.prefills and record.backlog.max_cached_tokens < math.inf:
-                caches[record.cache] = record.backlog.max_cached_tokens
+            if record.instance.role.prefills and record.backlog.kv.max_cached_tokens < math.inf:
+                caches[record.cache] = record.backlog.kv.max_cached_tokens
         if caches:
             self.get_profile(records[-1].instance).reuse.add(prefixes, num_tokens, caches, now)
 
@@ -140,17 +140,17 @@ class Scheduler:
 
     def preview(self, demand: Demand, ahead: Collection[PrefillPlan], now: float, rng: Rng) -> tuple[PrefillPlan, bool] | None:
         """Return the prefill that the policy would choose after those ``ahead``, and whether it may fetch. Nothing is placed."""
-        before = {plan.record: (plan.record.load, plan.record.backlog.busy_until) for plan in ahead}
+        before = {plan.record: (plan.record.load, plan.record.backlog.prefills.busy_until) for plan in ahead}
         try:
             for plan in ahead:
                 plan.record.load += 1
-                plan.record.backlog.busy_until = max(plan.record.backlog.busy_until, now) + plan.compute
+                plan.record.backlog.prefills.busy_until = max(plan.record.backlog.prefills.busy_until, now) + plan.compute
             if (chosen := self._choose(demand, Failures(), now, rng)) is None:
                 return None
             return _plan_prefill(*chosen[:2]), chosen[0].fetch
         finally:
             for record, state in before.items():
-                record.load, record.backlog.busy_until = state
+                record.load, record.backlog.prefills.busy_until = state
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
         """Predict the best option for a request without placing it. Optional local prefills count if the policy uses them."""
@@ -173,37 +173,41 @@ class Scheduler:
         totals: dict[tuple[str, str], float] = {}
         for record in self.registry.records.values():
             key = _get_pool(record.instance)
-            totals[key] = totals.get(key, 0.0) + max(0.0, record.backlog.busy_until - now)
+            totals[key] = totals.get(key, 0.0) + max(0.0, record.backlog.prefills.busy_until - now)
         return totals
 
     def report_engine_load(self, name: str, num_requests: int, now: float, capacity_tokens: int = 0) -> None:
         """Apply an engine's own count of running and waiting sequences, which includes those of other routers."""
         if record := self.registry.records.get(name):
-            backlog = record.backlog
+            decodes = record.backlog.decodes
+            kv = record.backlog.kv
             record.batch.num_reported = num_requests
-            backlog.num_foreign = max(0, num_requests - record.load - round(backlog.responses.num_extra_samples))
-            backlog.capacity_tokens = capacity_tokens or backlog.capacity_tokens
-            if backlog.used_tokens is not None:
-                backlog.note_usage(backlog.used_tokens)
+            decodes.num_foreign = max(0, num_requests - record.load - round(decodes.responses.num_extra_samples))
+            kv.capacity_tokens = capacity_tokens or kv.capacity_tokens
+            if kv.used_tokens is not None:
+                record.backlog.note_usage(kv.used_tokens)
             if not record.instance.role.decodes:
-                backlog.set_foreign_prefills(backlog.num_foreign * self.get_profile(record.instance).prefill_seconds.value, now)
+                seconds = decodes.num_foreign * self.get_profile(record.instance).prefill_seconds.value
+                record.backlog.prefills.set_foreign_prefills(seconds, now)
 
     def report_batch(self, name: str, report: BatchReport, now: float) -> None:
         """Apply what an engine says about its batch and its steps, after :meth:`report_engine_load`. This may recall flights."""
         if (record := self.registry.records.get(name)) is None:
             return
-        backlog = record.backlog
-        only_prefills = backlog.num_prefills > 0 and backlog.num_decodes + backlog.num_foreign == backlog.num_awaiting_prefill
-        if report.max_size == math.inf and record.instance.role.decodes and (backlog.busy_until > now or only_prefills):
+        prefills = record.backlog.prefills
+        decodes = record.backlog.decodes
+        kv = record.backlog.kv
+        only_prefills = prefills.num_prefills > 0 and decodes.num_decodes + decodes.num_foreign == decodes.num_awaiting_prefill
+        if report.max_size == math.inf and record.instance.role.decodes and (prefills.busy_until > now or only_prefills):
             report = report._replace(is_full=False)  # A queue behind a prefill says nothing about the size of the batch.
         record.batch.update(report, now)
-        record.batch.foreign_adapters = set(report.adapters) - backlog.adapters.keys() if backlog.num_foreign else set()
+        record.batch.foreign_adapters = set(report.adapters) - decodes.adapters.keys() if decodes.num_foreign else set()
         if report.is_full:  # Flights that wait for room hold no KV, which would look like sharing.
-            num_flights = backlog.num_decodes - backlog.num_awaiting_prefill + backlog.responses.num_extra_samples
-            backlog.kv_share = min(1.0, backlog.kv_share * max(1.0, num_flights / max(1, report.num_running)))
+            num_flights = decodes.num_decodes - decodes.num_awaiting_prefill + decodes.responses.num_extra_samples
+            kv.kv_share = min(1.0, kv.kv_share * max(1.0, num_flights / max(1, report.num_running)))
         if report.steps:
-            learn_steps(self.get_profile(record.instance), backlog, report.steps, now)
-        if record.duty and backlog.used_tokens is not None and (pool := self.pools.find(record)):
+            learn_steps(self.get_profile(record.instance), record.backlog.speed, prefills, report.steps, now)
+        if record.duty and kv.used_tokens is not None and (pool := self.pools.find(record)):
             self._recalls.relieve(record, pool.records, now, may_stall=not self.has_tpot_objective)
 
     def prune(self) -> None:

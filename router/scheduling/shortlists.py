@@ -24,10 +24,10 @@ class Shortlists:
         self._all_decodes = decodes
         self._mean_tokens = forecast.profile.prompt_tokens.value
         self._seconds = forecast.predict_cold_seconds() * (1 - max(forecast.demand.hit_ratios.values(), default=0.0))
-        self._busy = {each: each.backlog.get_utilization(forecast.now) for each in _sample(prefills, offset)}
-        num_idle = sum(not (each.load or each.backlog.num_foreign) for each in self._busy)
+        self._busy = {each: each.backlog.prefills.get_utilization(forecast.now) for each in _sample(prefills, offset)}
+        num_idle = sum(not (each.load or each.backlog.decodes.num_foreign) for each in self._busy)
         is_pooled = any(each.instance.role is Role.BOTH for each in self._busy)
-        num_prefilling = sum(each.backlog.busy_until > forecast.now for each in self._busy)
+        num_prefilling = sum(each.backlog.prefills.busy_until > forecast.now for each in self._busy)
         self.load = PrefillLoad(sum(self._busy.values()) / len(self._busy), len(self._busy), num_idle, is_pooled, num_prefilling)
         health = forecast.network.health
         by_queue = sorted(self._busy, key=self._weigh_queue)
@@ -54,7 +54,7 @@ class Shortlists:
         """Return instances on which a response meets few prefills. In a pool, the smallest batches meet the most."""
         exposures = {}
         for each in by_batch:
-            num_responses = each.backlog.num_decodes - each.backlog.num_distant + each.backlog.num_foreign
+            num_responses = each.backlog.decodes.num_decodes - each.backlog.decodes.num_distant + each.backlog.decodes.num_foreign
             exposures[each] = measure_exposure(self._busy.get(each, 0.0), num_responses, self.load)
         return sorted(exposures, key=exposures.__getitem__)[:_NUM_PER_MERIT]
 
@@ -80,8 +80,9 @@ class Shortlists:
 
     def _weigh_queue(self, record: Record) -> float:
         backlog = record.backlog
-        weight = weigh_later_prompts(self._busy.get(record, 0.0), self.load) + STALL_WEIGHT * backlog.responses.stall_price
-        queue = backlog.busy_until - self._forecast.now
+        weight = weigh_later_prompts(self._busy.get(record, 0.0), self.load)
+        weight += STALL_WEIGHT * backlog.decodes.responses.stall_price
+        queue = backlog.prefills.busy_until - self._forecast.now
         return weight * self._seconds + (queue if queue > 0 else 1e-3 * record.load)
 
     def _weigh_eviction(self, record: Record) -> tuple[float, float]:
@@ -90,11 +91,12 @@ class Shortlists:
         return eviction.used_at if eviction else -math.inf, -self._forecast.get_hit_ratio(record)
 
     def _weigh_batch(self, record: Record) -> float:
-        backlog = record.backlog
-        num_sequences = backlog.num_decodes + backlog.responses.num_extra_samples + backlog.num_foreign
-        if num_sequences - backlog.num_distant >= record.batch.num_slots or backlog.decode_tokens >= backlog.capacity_tokens:
+        decodes = record.backlog.decodes
+        num_sequences = decodes.num_decodes + decodes.responses.num_extra_samples + decodes.num_foreign
+        has_slot = num_sequences - decodes.num_distant < record.batch.num_slots
+        if not has_slot or decodes.decode_tokens >= record.backlog.kv.capacity_tokens:
             return math.inf
-        return (backlog.decode_tokens + self._mean_tokens * (num_sequences + backlog.num_foreign)) / record.num_ranks
+        return (decodes.decode_tokens + self._mean_tokens * (num_sequences + decodes.num_foreign)) / record.num_ranks
 
 
 def _sample(records: Sequence[Record], offset: float) -> list[Record]:

@@ -77,7 +77,7 @@ class Training:
 
     def note_batch(self, now: float) -> None:
         """Remember the batch in which the response starts."""
-        if not self._decode.backlog.times_steps(now):
+        if not self._decode.backlog.speed.times_steps(now):
             self._batch_at_start = self._measure_batch()
 
     def learn_response(self, output_tokens: float, prefilled_at: float | None, first_token_at: float | None, now: float) -> None:
@@ -98,7 +98,7 @@ class Training:
         elif not (self._is_local or self.has_queued):
             profile.handoff.add((1.0, self.num_sent), first_token_at - prefilled_at - self.tail_seconds)
             profile.handed_off_at = now
-        if output_tokens > 1 and self._batch_at_start[0] and not self._decode.backlog.times_steps(now):
+        if output_tokens > 1 and self._batch_at_start[0] and not self._decode.backlog.speed.times_steps(now):
             self._learn_steps(now - first_token_at, (output_tokens - 1) / profile.tokens_per_step.value, now)
 
     def _measure_batch(self) -> tuple[float, float, float]:
@@ -106,7 +106,7 @@ class Training:
         occupancy = measure_occupancy(self._decode, self._profile)
         num_batches = self._decode.num_ranks * max(1.0, occupancy.measure_fill())
         num_sequences = occupancy.num_sequences / num_batches
-        return num_sequences, occupancy.context_tokens / num_batches, self._decode.backlog.total_prefill_seconds
+        return num_sequences, occupancy.context_tokens / num_batches, self._decode.backlog.prefills.total_prefill_seconds
 
     def _learn_steps(self, seconds: float, num_steps: float, now: float) -> None:
         """Infer the step time of an engine that does not report it from the duration of the response."""
@@ -116,4 +116,4 @@ class Training:
         if stalled < seconds / 2:
             features = step_features((before[0] + after[0]) / 2, (before[1] + after[1]) / 2)
             timing = features, (seconds - stalled) / num_steps, RESPONSE_WEIGHT
-            self._decode.backlog.learn_steps(self._profile.step, [timing], now)
+            self._decode.backlog.speed.learn_steps(self._profile.step, [timing], now)

@@ -210,7 +210,7 @@ class MissTracker:
         self._monitor = monitor
         self._flight = self._run.position.feedback.flight
         if monitor.host_pool and self._flight:
-            self._num_prefills = max(1, self._flight.prefill.backlog.num_prefills)
+            self._num_prefills = max(1, self._flight.prefill.backlog.prefills.num_prefills)
         visit.instance = label
         visit.rank = rank
         visit.decode = decode
@@ -353,7 +353,7 @@ class MissTracker:
             self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
             monitor.reset_at,
             num_ranks,
-            bool(flight and flight.prefill.backlog.num_foreign),
+            bool(flight and flight.prefill.backlog.decodes.num_foreign),
         )
         seen.lacks_history = self._lacks_history
         if host_pool := monitor.host_pool:

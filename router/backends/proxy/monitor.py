@@ -329,8 +329,8 @@ class ProxyMonitor:
             rank.num_blocks = self.cache.num_blocks // len(self.cache.ranks)
         if record := self._registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
-            record.backlog.used_tokens = self.cache.usage * capacity_tokens
-            record.backlog.max_cached_tokens = self._measure_caches(capacity_tokens)
+            record.backlog.kv.used_tokens = self.cache.usage * capacity_tokens
+            record.backlog.kv.max_cached_tokens = self._measure_caches(capacity_tokens)
         self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
 
     def _measure_caches(self, capacity_tokens: int) -> float:

@@ -107,7 +107,8 @@ class VllmBackend(ProxyBackend[Monitor]):
             return
         monitor = self.monitors[pair.decode.name]
         record = self.registry.records.get(pair.decode.name)
-        is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
+        # A stale count would keep requests away from the instance.
+        is_shared = bool(record and record.backlog.decodes.num_foreign)
         # Duties follow the load of all routers, and only a scrape shows that of routers which share no directory.
         has_duty = bool(record and record.duty)
         follows_load = self._is_predictive or is_shared or has_duty

@@ -175,7 +175,7 @@ class Overlap:
         can_split = self._splits_prefill and params["shares_prompts"] and "remote_dp_rank" not in params
         if can_split and is_alone and seconds >= _MIN_SPLIT_SECONDS:
             return DispatchPlan({**params, "may_share": True})
-        num_requests = route.num_requests or flight.prefill.load + flight.prefill.backlog.num_foreign
+        num_requests = route.num_requests or flight.prefill.load + flight.prefill.backlog.decodes.num_foreign
         is_busy = num_requests > 1
         if is_busy and now < self._instances[prefill].lacks_start_until:
             return Obstacle.NO_START_REPORT
@@ -187,7 +187,7 @@ class Overlap:
         ``usage`` is the fraction of the decode instance's KV cache in use, as last seen. It includes other routers' requests.
         """
         decode = flight.pair.decode.name
-        capacity = flight.decode.backlog.capacity_tokens
+        capacity = flight.decode.backlog.kv.capacity_tokens
         others = self._reserved.get(decode, {})
         if capacity == math.inf:
             has_room = not others

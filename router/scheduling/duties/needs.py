@@ -94,12 +94,14 @@ class Needs:
         self._num_requests = profile.num_requests
         running_streams = 0.0  # Without the requests that queue inside an engine, whose number has no bound.
         earlier = self._totals
-        self._totals = {each: (each.backlog.total_prefill_seconds, each.backlog.total_received_seconds) for each in records}
+        self._totals = {
+            each: (each.backlog.prefills.total_prefill_seconds, each.backlog.handoffs.total_received_seconds) for each in records
+        }
         for record, totals in self._totals.items():
             before = earlier.get(record, totals)
             sample.prefill += (totals[0] - before[0]) / seconds
             sample.nics += (totals[1] - before[1]) / seconds / _MAX_FILL
-            if record.instance.role.decodes and (record.backlog.num_decodes or record.backlog.num_foreign):
+            if record.instance.role.decodes and (record.backlog.decodes.num_decodes or record.backlog.decodes.num_foreign):
                 streams = _measure_streams(record, profile, tpot_objective, now)
                 sample.streams += streams
                 running_streams += min(streams, 1 / _MAX_FILL)
@@ -118,9 +120,9 @@ class Needs:
 
 def _measure_streams(record: Record, profile: Profile, tpot_objective: float, now: float) -> float:
     """Return the tokens per second that an instance generates, as a part of what it would with a full batch and no prefills."""
-    backlog = record.backlog
+    decodes = record.backlog.decodes
     occupancy = measure_occupancy(record, profile)
-    num_running = occupancy.num_sequences - (backlog.num_awaiting_prefill - backlog.num_distant)
+    num_running = occupancy.num_sequences - (decodes.num_awaiting_prefill - decodes.num_distant)
     if num_running <= 0:  # A queue for prefill is no reason for more instances to decode.
         return 0.0
     running_share = num_running / occupancy.num_sequences
@@ -135,7 +137,7 @@ def _measure_streams(record: Record, profile: Profile, tpot_objective: float, no
         fill = max(fill, (step - idle) / max(tpot_objective * profile.tokens_per_step.value - idle, idle / 8))
     fill /= _MAX_FILL
     full_step = profile.predict_step(num_sequences / fill, num_tokens / fill)
-    return (1 - backlog.get_utilization(now)) * fill * max(1.0, full_step / step)
+    return (1 - record.backlog.prefills.get_utilization(now)) * fill * max(1.0, full_step / step)
 
 
 def _estimate_stall_tolerance(profile: Profile, tpot_objective: float) -> float:

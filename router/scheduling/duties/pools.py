@@ -55,9 +55,9 @@ class Pool:
         """Return the instances whose own timings show them to be slower than their role's others, and by what factor."""
         slow: dict[Record, float] = {}
         for role in Role:
-            backlogs = {each: each.backlog for each in self.records if each.instance.role is role}
-            prefills = {each: backlog.get_slowdown(now) for each, backlog in backlogs.items() if backlog.times_prefills(now)}
-            steps = {each: backlog.get_step_slowdown(now) for each, backlog in backlogs.items() if backlog.times_steps(now)}
+            speeds = {each: each.backlog.speed for each in self.records if each.instance.role is role}
+            prefills = {each: speed.get_slowdown(now) for each, speed in speeds.items() if speed.times_prefills(now)}
+            steps = {each: speed.get_step_slowdown(now) for each, speed in speeds.items() if speed.times_steps(now)}
             # Decode steps are the better witness, because they are many and alike.
             slow |= {each: factor for each, factor in _find_outliers(prefills).items() if each not in steps or len(steps) == 1}
             slow |= _find_outliers(steps)
@@ -116,8 +116,8 @@ class Pools:
             pool.has_duties = bool(flexible)
             for record in flexible:
                 record.is_isolated = bool(explain_isolation(record))
-                record.backlog.num_recent_handoffs *= retention
-                record.backlog.num_recent_responses *= retention
+                record.backlog.handoffs.num_recent_handoffs *= retention
+                record.backlog.handoffs.num_recent_responses *= retention
                 duties[record] = describe_duty(record)
         self.has_duties = bool(duties)
         for record in self._registry.records.values():

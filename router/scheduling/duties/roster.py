@@ -22,8 +22,8 @@ def describe_duty(record: Record) -> tuple[Role, str]:
     """Return an instance's duty, and a sentence that explains it."""
     if reason := explain_isolation(record):
         return Role.DECODE, reason
-    backlog = record.backlog
+    handoffs = record.backlog.handoffs
     majority = 1 / MIN_CLEAR_RATIO if record.duty is Role.PREFILL else MIN_CLEAR_RATIO
-    if backlog.num_recent_handoffs > majority * (backlog.num_recent_responses + 1):
+    if handoffs.num_recent_handoffs > majority * (handoffs.num_recent_responses + 1):
         return Role.PREFILL, "It hands off most of its requests."
     return Role.DECODE, "It generates the responses to most of its requests."

@@ -146,7 +146,7 @@ def _drop_flights(peer: _Peer, now: float) -> None:
     for flight in peer.flights.values():
         flight.finish(now)
         backlog = flight.decode.backlog
-        if backlog.used_tokens is not None:  # The request may still run. The engine's next report settles that.
-            backlog.num_foreign += 1
+        if backlog.kv.used_tokens is not None:  # The request may still run. The engine's next report settles that.
+            backlog.decodes.num_foreign += 1
     peer.flights.clear()
     peer.unplaced.clear()

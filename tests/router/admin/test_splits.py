@@ -19,7 +19,7 @@ async def test_changes_of_duty_are_listed_with_their_reasons_and_counted():
         before = await router.metrics()
         set_needs(router, "m", prefill=0.6, decode=2.4)
         record, *_ = router.router.cluster.registry.records.values()
-        record.backlog.num_recent_handoffs = 1000
+        record.backlog.handoffs.num_recent_handoffs = 1000
         await eventually(lambda: count_decoding(router) == 3, "one instance mostly prefills")
         response = await call(router, "GetSplits", key="")
         [split] = response["splits"]

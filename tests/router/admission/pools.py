@@ -40,14 +40,14 @@ class Pools(Scheduler):
 
     def estimate(self, demand, now):
         num_tokens = demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes // 4
-        queue = max(0.0, self.prefill_choice.backlog.busy_until - now)
+        queue = max(0.0, self.prefill_choice.backlog.prefills.busy_until - now)
         plan = PrefillPlan(self.prefill_choice, queue, 0.0, num_tokens / 1000, num_tokens)
         return Prediction(plan, self.decodes[0], 0.0, 0.0, TPOT)
 
     def occupy_prefills(self, seconds, load=2):
         for record in self.prefills:
             record.load = load
-            record.backlog.busy_until = NOW + seconds
+            record.backlog.prefills.busy_until = NOW + seconds
 
     def submit(self, num_tokens=1000, model="m", tenant="", now=NOW, **demand):
         entry = Entry(Demand(model, num_tokens, engine=VLLM, **demand), tenant, now)

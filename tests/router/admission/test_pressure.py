@@ -16,9 +16,9 @@ def measure(pools, others=None, model="m"):
 def occupy_decodes(pools, num_requests, num_tokens=0):
     for record in pools.decodes:
         record.load = num_requests
-        record.backlog.num_decodes = num_requests
-        record.backlog.decode_tokens = num_tokens
-        record.backlog.capacity_tokens = 10_000
+        record.backlog.decodes.num_decodes = num_requests
+        record.backlog.decodes.decode_tokens = num_tokens
+        record.backlog.kv.capacity_tokens = 10_000
 
 
 @pytest.mark.parametrize(("max_backlog", "expected"), [(4, 0.25), (0, 0.5)])
@@ -119,7 +119,7 @@ def test_starting_router_reports_pressure_only_for_models_whose_instances_it_has
 def test_decode_pressure_includes_requests_sent_directly_to_the_engine(used_tokens, num_tokens):
     pools = Pools(1)
     occupy_decodes(pools, 2, 2000)
-    pools.decodes[0].backlog.used_tokens = used_tokens
+    pools.decodes[0].backlog.kv.used_tokens = used_tokens
     pools.report_engine_load(pools.decodes[0].instance.name, 5, NOW)
     assert measure(pools).decode == pytest.approx(num_tokens / 10_000)
 
@@ -131,17 +131,17 @@ def test_peer_router_requests_count_once_in_decode_pressure_and_not_against_the_
     occupy_decodes(pools, 12)
     [record] = pools.decodes
     record.num_mirrored = 4
-    record.backlog.num_mirrored_decodes = 4
-    record.backlog.num_foreign = 20
-    record.backlog.used_tokens = 1
+    record.backlog.decodes.num_mirrored_decodes = 4
+    record.backlog.decodes.num_foreign = 20
+    record.backlog.kv.used_tokens = 1
     assert measure(pools, Work({record.instance.name: Load(10, 0, 10)})).decode == expected
 
 
 def test_prefill_load_uses_the_prefill_times_reported_by_other_routers_instead_of_estimates():
     pools = Pools(1, max_backlog=10)
     [record] = pools.prefills
-    record.backlog.num_foreign = 4
-    record.backlog.set_foreign_prefills(8, NOW)
+    record.backlog.decodes.num_foreign = 4
+    record.backlog.prefills.set_foreign_prefills(8, NOW)
     assert measure(pools).prefill == 0.8
     assert measure(pools, Work({record.instance.name: Load(1, 0.5)})).prefill == 0.65
 
@@ -154,9 +154,9 @@ def test_load_report_of_a_router_excludes_the_requests_of_peer_routers():
     shared, foreign = pools.decodes
     foreign.num_mirrored = 4
     shared.num_mirrored = 1
-    shared.backlog.num_mirrored_decodes = 1
-    shared.backlog.mirrored_tokens = 500
-    shared.backlog.set_foreign_prefills(2, NOW)
+    shared.backlog.decodes.num_mirrored_decodes = 1
+    shared.backlog.decodes.mirrored_tokens = 500
+    shared.backlog.prefills.set_foreign_prefills(2, NOW)
     work = measure_work(pools.decodes, pools.controller, NOW)
     assert work == Work({shared.instance.name: Load(3, 1.5, 3, 3500)}, {"m": Load(1, 3.0, growth=0.0333)})
 
@@ -171,12 +171,12 @@ def test_load_reports_of_several_routers_are_summed_per_instance_and_per_model()
 def test_prefill_of_a_peer_router_is_not_counted_twice_in_prefill_pressure():
     pools = Pools(1, max_backlog=10)
     [record] = pools.prefills
-    record.backlog.add_prefill(3, 1, NOW)
-    record.backlog.mirrored_prefill_seconds = 3
+    record.backlog.prefills.add_prefill(3, 1, NOW)
+    record.backlog.prefills.mirrored_prefill_seconds = 3
     assert measure(pools, Work({record.instance.name: Load(1, 3)})).prefill == 0.3
 
 
 def test_prefills_running_on_a_decode_instance_count_toward_the_prefill_load():
     pools = Pools(1, max_backlog=10)
-    pools.decodes[0].backlog.set_foreign_prefills(3, NOW)
+    pools.decodes[0].backlog.prefills.set_foreign_prefills(3, NOW)
     assert measure(pools).prefill == 0.3

@@ -23,7 +23,7 @@ class Instance:
     def __init__(self, **limits):
         self.now = 0.0
         self.scheduler = create_pool([Role.BOTH])
-        self.scheduler.registry.records["i0"].backlog.max_cached_tokens = (NUM_CACHED + 0.5) * SESSION_TOKENS
+        self.scheduler.registry.records["i0"].backlog.kv.max_cached_tokens = (NUM_CACHED + 0.5) * SESSION_TOKENS
         self.controller = Controller(self.scheduler, Limits(**limits))
         self.started_at = {}
         self._rng = Random(0)

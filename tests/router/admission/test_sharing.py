@@ -114,7 +114,7 @@ def test_two_floods_divide_all_slots_by_weight_whatever_their_prompts_cost():
 def test_router_gets_its_part_of_a_batch_that_another_keeps_full():
     fleet = Fleet(30)
     fleet.controller.num_routers = 3
-    fleet.decodes[0].backlog.num_foreign = 30
+    fleet.decodes[0].backlog.decodes.num_foreign = 30
     fleet.send(count=50)
     assert len(fleet.flights) == 10
 
@@ -122,7 +122,7 @@ def test_router_gets_its_part_of_a_batch_that_another_keeps_full():
 def test_new_instance_that_another_router_has_filled_admits_no_flood_to_the_others():
     fleet = Fleet(16, 16, 16)
     fleet.controller.num_routers = 2
-    fleet.decodes[0].backlog.num_foreign = 40
+    fleet.decodes[0].backlog.decodes.num_foreign = 40
     fleet.send(count=100)
     assert [each.load for each in fleet.decodes] == [0, 16, 16]
 

@@ -68,13 +68,13 @@ def test_pressure_is_proportional_to_the_load_and_above_one_where_requests_wait(
 
 def test_phases_count_the_instances_with_their_duty():
     scheduler = create_simulation().scheduler
-    scheduler.registry.records["both-0"].backlog.num_recent_handoffs = 10
+    scheduler.registry.records["both-0"].backlog.handoffs.num_recent_handoffs = 10
     scheduler.pools.update(0)
     for record in scheduler.registry.records.values():
         if record.duty is Role.PREFILL:
-            record.backlog.busy_until = Limits().max_backlog
+            record.backlog.prefills.busy_until = Limits().max_backlog
         else:
-            record.backlog.num_decodes = 4
+            record.backlog.decodes.num_decodes = 4
             record.batch.num_slots = 16
     assert measure(scheduler, 0)[:2] == (1, 0.25)
 

@@ -178,5 +178,5 @@ def test_equal_instances_stay_equal_when_the_curve_is_wrong_at_a_new_batch_size(
     for name in engines.records:
         engines.decode(name, 16, slowdown=2.5)  # As with experts, of which a batch activates more.
     engines.report()
-    slowdowns = [each.backlog.get_step_slowdown(engines.now) for each in engines.records.values()]
+    slowdowns = [each.backlog.speed.get_step_slowdown(engines.now) for each in engines.records.values()]
     assert max(slowdowns) < 1.1 * min(slowdowns)

@@ -66,7 +66,7 @@ async def test_death_of_a_silent_engine_counts_against_an_abandoned_request_if_i
     parts.position.pair.key = ("b0", "b0")
     parts.crash_records.has_crash_outside.return_value = False
     parts.registry.records = {"b0": mock.Mock(is_ready=False, load=0, instance=mock.Mock(node=None))}
-    parts.registry.records["b0"].backlog.num_foreign = 0
+    parts.registry.records["b0"].backlog.decodes.num_foreign = 0
     watches = []
     parts.spawn = watches.append
     suspicion = build_suspicion(parts)

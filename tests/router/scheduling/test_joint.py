@@ -57,7 +57,7 @@ async def test_joint_placement_on_vllm_chooses_between_peer_fetch_recompute_and_
         assert profile.tokens_per_byte.value == pytest.approx(len(PROMPT) / len(json.dumps([PROMPT])))
         assert profile.output_tokens.value == pytest.approx(4)
 
-        prefill.backlog.busy_until += 1e4
+        prefill.backlog.prefills.busy_until += 1e4
         routing = await explain(cluster, await fleet.ask(stream=True))
         assert [(each["prefill"], each["chosen"]) for each in routing["options"]] == [("d", True), ("p", False)]
         assert routing["actualTtftSeconds"] > 0
@@ -82,9 +82,9 @@ async def test_sglang_request_never_prefills_on_the_decode_instance_despite_a_lo
     async with serve_pair(placement=Placement.JOINT) as (cluster, server, _):
         _, profile, prefill, decode = get_state(cluster)
         profile.prefill.num_samples = 100
-        prefill.backlog.busy_until += 1e4
+        prefill.backlog.prefills.busy_until += 1e4
         assert (await cluster.http.post("/generate", json={"text": "a"})).json() == {"text": "decode"}
-        assert (len(server.bodies), decode.backlog.capacity_tokens) == (1, 160)
+        assert (len(server.bodies), decode.backlog.kv.capacity_tokens) == (1, 160)
 
 
 async def test_reference_worker_is_told_to_recompute_if_a_peer_fetch_would_be_slower(model_dir, hub):

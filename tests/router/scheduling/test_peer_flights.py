@@ -47,14 +47,14 @@ class Routers:
         return batch
 
     def count_mirrored(self):
-        return sum(each.backlog.num_decodes for each in self.receiver.registry.records.values())
+        return sum(each.backlog.decodes.num_decodes for each in self.receiver.registry.records.values())
 
 
 def describe(scheduler, now):
     numbers = []
     for record in scheduler.registry.records.values():
         profile = scheduler.get_profile(record.instance)
-        numbers += [record.load, record.backlog.decode_tokens, max(0, record.backlog.busy_until - now)]
+        numbers += [record.load, record.backlog.decodes.decode_tokens, max(0, record.backlog.prefills.busy_until - now)]
         numbers += [profile.kv_bytes_per_token.value, profile.output_tokens.value, profile.prefill_reuse.value]
     return numbers
 
@@ -87,7 +87,7 @@ def test_samples_limits_and_adapter_of_a_peers_request_count_until_it_ends():
     routers.deliver(0)
     routers.receiver.report_engine_load("i0", 8, 1024)
     mirrored = routers.receiver.registry.records["i0"].backlog
-    assert mirrored.responses == flight.decode.backlog.responses
+    assert mirrored.responses == flight.decode.backlog.decodes.responses
     assert (mirrored.responses.num_tokens, mirrored.adapters, mirrored.num_foreign) == (16_000, {"a": 1}, 0)
     flight.finish(1, 16_000)
     routers.deliver(1)
@@ -144,7 +144,7 @@ def test_engine_load_reports_reveal_requests_that_a_peer_router_did_not_report()
     routers.deliver(0)
     routers.receiver.report_engine_load(SPEC.decodes[0], 250, 1024)
     record = routers.receiver.registry.records[SPEC.decodes[0]]
-    assert (record.load, record.backlog.num_foreign) == (100, 150)
+    assert (record.load, record.backlog.decodes.num_foreign) == (100, 150)
 
 
 def read_pressure(scheduler, now, others=None):
@@ -173,7 +173,7 @@ def test_router_that_adds_its_peers_load_reports_the_same_pressure_as_one_router
 def test_requests_of_an_unresponsive_peer_router_count_as_load_until_the_engine_reports_its_own():
     routers = Routers()
     name = routers.place(0).pair.decode.name
-    routers.receiver.registry.records[name].backlog.used_tokens = 0
+    routers.receiver.registry.records[name].backlog.kv.used_tokens = 0
     routers.deliver(0)
     routers.mirror.expire(1030)
     assert read_pressure(routers.receiver, 1030).decode > 0
@@ -202,7 +202,7 @@ def test_three_simulated_routers_nearly_match_the_hit_ratio_and_goodput_of_a_sin
 
 def test_router_knows_which_media_the_requests_of_another_have_evicted():
     routers = Routers(lambda: create_pool([Role.BOTH]))
-    routers.receiver.registry.records["i0"].backlog.max_cached_tokens = 20_000
+    routers.receiver.registry.records["i0"].backlog.kv.max_cached_tokens = 20_000
     demands = []
     for number in range(3):
         prefixes = hash_prefixes(number, bytes(40_000))

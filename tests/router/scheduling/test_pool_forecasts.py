@@ -26,22 +26,22 @@ def test_one_short_response_does_not_send_the_rest_of_a_burst_to_one_instance():
     flights[0].finish(0.1, 9)
     for _ in range(120):
         place(scheduler, 0.1, prompt_tokens=100)
-    assert max(each.backlog.num_decodes for each in records) < 56
+    assert max(each.backlog.decodes.num_decodes for each in records) < 56
 
 
 def test_queue_grows_when_its_instance_turns_out_to_be_slow():
     scheduler = create_pool([Role.BOTH])
     first, *_ = [place(scheduler, 0.0) for _ in range(10)]
-    backlog = first.prefill.backlog
-    queue_seconds = backlog.busy_until
+    prefills = first.prefill.backlog.prefills
+    queue_seconds = prefills.busy_until
     fit = scheduler.get_profile(first.pair.prefill).prefill
     features = 1.0, 4000, 8e6
     for _ in range(100):
         fit.add(features, 0.3)
-    backlog.learn_prefills(fit, [(features, 0.9, 100)], 0.0)
-    assert backlog.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
+    prefills.learn_prefills(fit, [(features, 0.9, 100)], 0.0)
+    assert prefills.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
     first.first_token(0.9)
-    assert backlog.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
+    assert prefills.busy_until == pytest.approx(3 * queue_seconds, rel=0.1)
 
 
 def test_wait_for_a_slot_grows_while_a_response_outlasts_its_prediction():
@@ -97,6 +97,6 @@ def test_long_conversation_leaves_a_slow_instance_before_any_handoff_was_measure
     features = step_features(1, 100_000)
     for _ in range(100):
         fit.add(features, 0.02)
-    slow.backlog.learn_steps(fit, [(features, 0.12, 100)], 0.0)
+    slow.backlog.speed.learn_steps(fit, [(features, 0.12, 100)], 0.0)
     flight = place(scheduler, 0.0, 100_000, hit_ratios={"i0": 0.98}, min_output_tokens=2000)
     assert flight.pair.key == ("i0", "i1")

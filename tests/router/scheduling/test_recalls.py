@@ -29,7 +29,7 @@ class Pool:
 
     def report(self, now, num_waiting, *, max_size=1, has_worked=True, is_loading=False, **fields):
         self._now = now
-        self.scheduler.registry.records["i0"].backlog.used_tokens = 0
+        self.scheduler.registry.records["i0"].backlog.kv.used_tokens = 0
         num_running = int(has_worked)
         is_full = num_waiting > 0 and not is_loading
         self.scheduler.report_engine_load("i0", num_running + num_waiting, now)
@@ -73,7 +73,7 @@ def test_request_with_a_short_wait_leaves_a_slow_batch_for_an_idle_instance():
         pool.send(prompt_tokens=50_000).first_token(0.1)
     waiting = pool.send(min_output_tokens=1000)
     pool.scheduler.report_engine_load("i0", 65, 0.5)
-    pool.scheduler.registry.records["i0"].backlog.used_tokens = 0
+    pool.scheduler.registry.records["i0"].backlog.kv.used_tokens = 0
     pool.scheduler.report_batch("i0", BatchReport(64, 256, has_queue=True, is_full=True, has_worked=True), 0.5)
     assert list(pool.recalled) == [waiting]
 
@@ -117,7 +117,7 @@ def test_aborted_request_that_does_not_stream_leaves_no_queue_behind():
     flights = [pool.send(prompt_tokens=100_000, streams=False) for _ in range(3)]
     for flight in flights:
         flight.finish(1.0)
-    assert flights[0].prefill.backlog.busy_until == pytest.approx(1.0)
+    assert flights[0].prefill.backlog.prefills.busy_until == pytest.approx(1.0)
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
@@ -129,7 +129,7 @@ def test_unstreamed_prompt_still_counts_after_the_streamed_one_ahead_has_ended(i
     if is_aborted:
         unstreamed.finish(now - 0.1)
     ahead.first_token(now)
-    assert ahead.prefill.backlog.busy_until == pytest.approx(now if is_aborted else now + unstreamed.queued_seconds)
+    assert ahead.prefill.backlog.prefills.busy_until == pytest.approx(now if is_aborted else now + unstreamed.queued_seconds)
 
 
 def test_cached_turn_waits_until_that_costs_more_than_recomputing_it():
@@ -163,9 +163,9 @@ def test_evicted_prefix_of_a_waiting_request_lengthens_the_queue_once(streams):
     uncached = pool.send("i1", "i1", prompt_tokens=100_000)
     pool.report(0.1, 1)
     pool.report(0.2, 1)
-    assert turn.prefill.backlog.busy_until == pytest.approx(uncached.prefill.backlog.busy_until, rel=0.02)
+    assert turn.prefill.backlog.prefills.busy_until == pytest.approx(uncached.prefill.backlog.prefills.busy_until, rel=0.02)
     turn.finish(0.3)
-    assert turn.prefill.backlog.busy_until == pytest.approx(0.3, abs=0.1)
+    assert turn.prefill.backlog.prefills.busy_until == pytest.approx(0.3, abs=0.1)
 
 
 def test_prefill_leaves_a_sender_whose_only_slot_has_a_long_response():

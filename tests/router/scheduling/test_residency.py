@@ -21,7 +21,7 @@ class Instance:
     def __init__(self, system_prompt=b""):
         self.scheduler = create_pool([Role.BOTH])
         self.backlog = self.scheduler.registry.records["i0"].backlog
-        self.backlog.max_cached_tokens = 3 * NUM_TOKENS
+        self.backlog.kv.max_cached_tokens = 3 * NUM_TOKENS
         self._system_prompt = system_prompt
 
     def start(self, name):
@@ -51,7 +51,7 @@ def test_least_recently_used_conversation_is_evicted(served, cached):
 
 def test_end_of_a_prompt_takes_room_although_it_has_no_hash():
     instance = Instance()
-    instance.backlog.max_cached_tokens = 51 * NUM_TOKENS
+    instance.backlog.kv.max_cached_tokens = 51 * NUM_TOKENS
     instance.serve(ascii_letters)
     assert instance.predict_hit("a") < 0.2
     assert instance.list_cached("bc") == "bc"
@@ -66,6 +66,6 @@ def test_shared_system_prompt_counts_once_and_stays():
 
 def test_history_stands_for_an_unknown_cache_size():
     instance = Instance()
-    instance.backlog.max_cached_tokens = math.inf
+    instance.backlog.kv.max_cached_tokens = math.inf
     instance.serve("abcde")
     assert instance.list_cached("abcde") == "abcde"

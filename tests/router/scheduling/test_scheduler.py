@@ -129,7 +129,7 @@ def test_decode_instance_prefills_locally_to_avoid_a_prefill_queue_only_if_the_t
 
 def test_scheduler_disaggregates_to_meet_the_tpot_limit_even_with_a_very_long_prefill_queue():
     fleet = Fleet("p d").train()
-    fleet.place(needs_handoff=True).prefill.backlog.busy_until += 1000
+    fleet.place(needs_handoff=True).prefill.backlog.prefills.busy_until += 1000
     local = fleet.choose()
     assert local.pair.is_aggregated
     fleet.scheduler.policy = Joint(fleet.choose(needs_handoff=True).prediction.tpot * 1.01)
@@ -145,7 +145,7 @@ def test_decode_instance_does_not_prefill_if_a_running_request_could_then_miss_i
     running = fleet.place(needs_handoff=True)
     running.prefill_done(fleet.now)
     running.first_token(fleet.now)
-    running.prefill.backlog.busy_until += 1000
+    running.prefill.backlog.prefills.busy_until += 1000
     fleet.now += age
     assert fleet.choose().pair.is_aggregated is is_local
 
@@ -155,7 +155,7 @@ def test_prefix_is_copied_to_escape_a_long_queue_but_less_readily_if_all_queues_
     fleet = Fleet("p1 p2 d").train()
     hits = {"p1": 0.9}
     for name, seconds in zip(("p1", "p2"), queues, strict=True):
-        fleet.registry.records[name].backlog.add_prefill(seconds, 10, fleet.now)
+        fleet.registry.records[name].backlog.prefills.add_prefill(seconds, 10, fleet.now)
     assert fleet.choose(hit_ratios=hits, stored_ratios=hits, needs_handoff=True).pair.prefill.name == prefill
 
 
@@ -209,7 +209,7 @@ def test_auto_placement_alternates_between_instances_until_it_has_latency_estima
 @pytest.mark.parametrize(("objective", "needs_handoff", "pair"), [(0, False, "p-d"), (0.1, False, "d-d"), (0.1, True, "p-d")])
 def test_auto_placement_prefills_on_the_decode_instance_only_under_a_tpot_objective(objective, needs_handoff, pair):
     fleet = Fleet("p d", create_policy(Placement.AUTO, "", objective)).train()
-    fleet.registry.records["p"].backlog.busy_until += 1000
+    fleet.registry.records["p"].backlog.prefills.busy_until += 1000
     assert fleet.count_choices(needs_handoff=needs_handoff) == {pair: 40}
     assert fleet.choose(aggregated=True).pair.key == ("d", "d")
 
@@ -275,8 +275,9 @@ def test_request_events_in_any_order_keep_latency_predictions_finite_and_leave_n
     for flight in flights:
         flight.finish(fleet.now)
     for each in fleet.registry.records.values():
-        assert (each.load, each.backlog.num_prefills, each.backlog.num_decodes, each.backlog.decode_tokens) == (0, 0, 0, 0)
-        assert not each.backlog.streams
+        decodes = each.backlog.decodes
+        assert (each.load, each.backlog.prefills.num_prefills, decodes.num_decodes, decodes.decode_tokens) == (0, 0, 0, 0)
+        assert not each.backlog.decodes.streams
     assert not any(link.open for links in fleet.scheduler.network._nics.values() for link in links)
 
 
@@ -327,7 +328,7 @@ def test_scheduling_dry_runs_spread_over_prefill_instances_without_counting_as_l
     for _ in range(3):
         plans.append(fleet.scheduler.preview(Demand("m", engine=VLLM, prompt_tokens=8000), plans, 0.0, fleet.rng)[0])
     assert {plan.record.instance.name for plan in plans} == {"p1", "p2", "p3"}
-    assert {(each.load, each.backlog.busy_until) for each in fleet.registry.records.values()} == {(0, -math.inf)}
+    assert {(each.load, each.backlog.prefills.busy_until) for each in fleet.registry.records.values()} == {(0, -math.inf)}
 
 
 @each_policy

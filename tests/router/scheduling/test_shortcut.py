@@ -38,7 +38,7 @@ def test_other_prompts_are_handed_off(fields):
 
 def test_decode_instance_spends_at_most_a_tenth_of_its_time_on_such_prompts():
     pools = create_busy_pools()
-    activity = pools.decodes[0].backlog.activity
+    activity = pools.decodes[0].backlog.prefills.activity
     activity.update(NOW - 1, NOW - 5)
     assert not is_local(pools)
 

@@ -21,7 +21,7 @@ def serve_rounds(roles, num_shared_tokens, rng):
     history = RoutingHistory()
     caches = {name: KvCache(CACHE_TOKENS, BLOCK_TOKENS) for name in ("i0", "i1")}
     for name in caches:
-        scheduler.registry.records[name].backlog.max_cached_tokens = CACHE_TOKENS
+        scheduler.registry.records[name].backlog.kv.max_cached_tokens = CACHE_TOKENS
     now = 0.0
     for prompts in draw_rounds(num_shared_tokens):
         num_cached = 0
@@ -49,7 +49,7 @@ def test_agents_that_fit_into_both_caches_together_hit(roles, num_shared_tokens)
 
 def test_prefix_that_has_left_memory_still_hits_only_on_an_instance_with_a_store():
     scheduler = create_pool([Role.BOTH])
-    scheduler.registry.records["i0"].backlog.max_cached_tokens = CACHE_TOKENS
+    scheduler.registry.records["i0"].backlog.kv.max_cached_tokens = CACHE_TOKENS
     rng = Random(0)
     prompts = [hash_prefixes("m", rng.randbytes(2 * CACHE_TOKENS)) for _ in range(6)]
     for now, prefixes in enumerate(prompts):

@@ -37,7 +37,7 @@ def test_cluster_view_shows_duties_their_reasons_and_advice(browser, tmp_path, m
     ):
         set_needs(router, "m", prefill=0.6, decode=2.4)
         [pool] = [each for each in get_pools(router).pools if each.model == "m"]
-        pool.records[0].backlog.num_recent_handoffs = 1e9
+        pool.records[0].backlog.handoffs.num_recent_handoffs = 1e9
         set_needs(router, "n", prefill=1.8, decode=0.3)
         expect(ui.row("Prefill and decode", "4 both")).to_contain_text(re.compile(r"1 prefill, 3 decode.*derived from the step"))
         expect(ui.row("Prefill and decode", "under pressure")).to_contain_text("3 prefill and 1 decode would sustain about 1.5")

@@ -82,7 +82,7 @@ async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(
     assert profile.kv_bytes_per_token.value == pytest.approx(3 * 2 * 2 * 32 * 4 * 224 / 200)  # 200 tokens take 7 blocks of 32.
 
     prompts = make_prompts("local", 6, length=700)
-    sender.backlog.busy_until += 1e4
+    sender.backlog.prefills.busy_until += 1e4
     async with decode.counts(received=0, lost=0):
         await check(prompts)
     assert 'kvferry_undivided_requests_total{why="local_prefill"} 6.0' in (await cluster.http.get("/metrics")).text
@@ -94,8 +94,8 @@ async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(
     await eventually(is_stored, "the router sees the decode instance's store", 60)
     demand = await cluster.router.backend.vllm.prefixes.refine(Demand("tiny"), {"prompt": prompts[0]}, {})
     assert demand.stored_bytes_per_token == 3 * 2 * 2 * 32 * 4
-    assert receiver.backlog.capacity_tokens <= receiver.backlog.max_cached_tokens < math.inf
-    sender.backlog.busy_until = 0
+    assert receiver.backlog.kv.capacity_tokens <= receiver.backlog.kv.max_cached_tokens < math.inf
+    sender.backlog.prefills.busy_until = 0
     scheduler.policy.prefills_on_decodes = False  # The decode instance has these prompts cached, and would serve them alone.
 
     async def count_fetches(prompt, fetch_seconds):

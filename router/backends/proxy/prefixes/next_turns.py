@@ -61,7 +61,8 @@ def estimate_hits(
     if len(prefills) != 1 or len(rivals) > 2:
         return None
     [holder] = prefills
-    is_available = holder.is_ready and holder.cooldown_until <= now and holder.backlog.busy_until < now + _MAX_QUEUE_SECONDS
+    has_short_queue = holder.backlog.prefills.busy_until < now + _MAX_QUEUE_SECONDS
+    is_available = holder.is_ready and holder.cooldown_until <= now and has_short_queue
     if not is_available or known_hits[holder.instance.name] < _MIN_REPEATED_RATIO:
         return None
     hits = {}

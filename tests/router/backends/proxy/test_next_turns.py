@@ -41,7 +41,7 @@ def test_router_does_not_guess_cache_hits_unless_one_instance_clearly_caches_the
 
 
 def test_next_turn_does_not_simply_follow_its_conversation_to_a_busy_or_failed_instance(records):
-    records["p0"].backlog.busy_until = 3
+    records["p0"].backlog.prefills.busy_until = 3
     records["p1"].is_ready = False
     assert estimate_hits(TURN, {"p0": 1}, records, 0) is None
     assert estimate_hits(TURN, {"p1": 1}, records, 0) is None

@@ -141,6 +141,6 @@ async def test_size_of_a_cache_is_known_only_if_the_router_follows_it():
     async with vllm_cluster([{"cache_log": CacheLog(64), "num_blocks": 100}], [{"num_blocks": 100}]) as router:
         await router.until(lambda body: body["whole"])
         records = router.cluster.router.cluster.registry.records
-        followed, other = (records[each.url].backlog for each in (*router.prefill, *router.decode))
+        followed, other = (records[each.url].backlog.kv for each in (*router.prefill, *router.decode))
         assert followed.max_cached_tokens == 100 * router.prefill[0].block_size
         assert other.max_cached_tokens == float("inf")

@@ -75,7 +75,7 @@ async def test_load_of_an_instance_with_a_duty_is_read_although_this_router_has_
         await pool.wait_for_duties("dd")
         for server in pool.servers:
             server.steps = 500_000  # Half of its KV cache is in use.
-        await eventually(lambda: all(pool.get_record(each).backlog.used_tokens == 16_000 for each in pool.servers), "a scrape")
+        await eventually(lambda: all(pool.get_record(each).backlog.kv.used_tokens == 16_000 for each in pool.servers), "a scrape")
 
 
 async def test_instances_without_a_connector_serve_whole_requests_until_they_have_one():

@@ -41,7 +41,7 @@ def disturb(scheduler, meters, rng, now):
     meters[name].add(draw_steps(rng))
     capacity = rng.choice((0, 16, 10**7))
     record.num_ranks = rng.choice((1, 1, 64))
-    record.backlog.used_tokens = rng.choice((0, capacity))
+    record.backlog.kv.used_tokens = rng.choice((0, capacity))
     scheduler.report_engine_load(name, rng.choice((0, 1000)), now, capacity)
     report = BatchReport(
         num_running=rng.choice((0, 1, 500)),
@@ -117,5 +117,5 @@ def test_estimates_stay_finite_and_every_request_is_placed(seed):
     for flight in flights:
         flight.finish(now)
     for record in scheduler.registry.records.values():
-        assert record.backlog.responses == Responses()
-        assert (record.load, record.backlog.adapters, record.backlog.sending_tokens) == (0, {}, 0)
+        assert record.backlog.decodes.responses == Responses()
+        assert (record.load, record.backlog.decodes.adapters, record.backlog.kv.sending_tokens) == (0, {}, 0)

@@ -49,7 +49,7 @@ def test_prompts_far_back_in_a_prefill_queue_do_not_fill_their_decode_instance()
     assert scheduler.pools.pools[0].needs.load.streams == 0
     for flight in flights:
         flight.finish(2.0)
-    assert scheduler.registry.records["i0"].backlog.predict_batch(1000) == (0, 0)
+    assert scheduler.registry.records["i0"].backlog.decodes.predict_batch(1000) == (0, 0)
 
 
 @pytest.mark.parametrize(("tpot_objective", "prefill"), [(0.0, "i0"), (0.05, "i1")])
