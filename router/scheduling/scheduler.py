@@ -83,7 +83,9 @@ class Scheduler:
             flight.prefill_hit_weight, flight.decode_hit_weight = pricing.weigh_hits(flight.prediction)
         if isinstance(self.policy, LeastCost):
             self._copies.record(looked_up, flight.prediction.plan, now)
-        self.note_prompt(demand.prefixes, flight.num_tokens, flight.pair.key, now)
+        # Small images take fewer tokens than the router assumes, which shows in the engine's use of KV.
+        kv_share = flight.decode.backlog.kv.kv_share if demand.num_media else 1.0
+        self.note_prompt(demand.prefixes, round(kv_share * flight.num_tokens), flight.pair.key, now)
         if self.outbox is not None:
             self.outbox.follow(flight, now)
         return flight

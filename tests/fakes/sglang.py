@@ -22,6 +22,7 @@ class FakeSglang:
         self.headers = {}
         self.result = {"text": mode}
         self.seconds = 0
+        self.kv_tokens = 160
         self.cause = "link down"
         self.info = {}  # Overrides what all GET routes return.
         self.unready_features = None  # With these, /ready returns 503.
@@ -37,7 +38,12 @@ class FakeSglang:
             return web.Response(text=f'# HELP\nsglang:prompt_tokens_total{{is_streaming="false"}} 100.0\n{cached}')
         if request.method == "GET":
             timed = {"total_prefill_busy_us": 22_000_000, "total_prefill_uncached_tokens": 44}
-            load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
+            load = {
+                "timestamp": time.time(),
+                "num_running_reqs": 0,
+                "num_used_tokens": 40,
+                "max_total_num_tokens": self.kv_tokens,
+            }
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
             info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny"}
             info["loads"] = [load | timed | {"dp_rank": rank} for rank in range(self.num_ranks)]

@@ -57,6 +57,13 @@ def test_end_of_a_prompt_takes_room_although_it_has_no_hash():
     assert instance.list_cached("bc") == "bc"
 
 
+def test_cache_holds_more_prompts_if_they_take_less_kv_than_expected():
+    instance = Instance()
+    instance.backlog.kv.kv_share = 0.5
+    instance.serve("abcde")
+    assert instance.list_cached("abcde") == "abcde"
+
+
 def test_shared_system_prompt_counts_once_and_stays():
     instance = Instance(bytes(2 * NUM_TOKENS))
     instance.serve("abcdefgh")

@@ -32,6 +32,8 @@ async def serve_vllm():
 @contextlib.asynccontextmanager
 async def serve_sglang():
     engines = [FakeSglang(mode, 1) for mode in ("decode", "prefill", "prefill", "prefill")]
+    for engine in engines:
+        engine.kv_tokens = 1_000_000
     async with contextlib.AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(RawTestServer(each.handle)) for each in engines]
         urls = tuple(f"http://127.0.0.1:{each.port}" for each in servers)
