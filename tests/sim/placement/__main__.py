@@ -12,21 +12,19 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from random import Random, SystemRandom
+from random import SystemRandom
 
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The router iterates over sets of names, and a replay must repeat their order.
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
 from kvferry.sim.balancer import LEAST_REQUESTS
-from kvferry.sim.config import Dispatch
 from tests.sim.placement.compare import DEFAULT_POLICY, MAX_RUNS, Comparison, compare
-from tests.sim.placement.draw import TRAITS, add_plain_servers, draw_scenario
+from tests.sim.placement.draw import TRAITS
+from tests.sim.placement.mix import Mix
 from tests.sim.placement.named import NAMED
 from tests.sim.placement.report import print_comparison, print_summary
-from tests.sim.placement.roles import add_fixed_roles
 from tests.sim.placement.scenario import Scenario
-from tests.sim.placement.working_sets import draw_working_set
 
 
 def main() -> int:
@@ -49,14 +47,15 @@ def main() -> int:
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make sim-placement", description="Compare the default pool with least-requests.")
     add = parser.add_argument
+    mix = Mix()
     add("--seeds", type=int, default=200, help="the number of seeds")
     add("--first", type=int, default=SystemRandom().randrange(10**9), help="the first seed; by default a random one")
     add("--seed", type=int, nargs="+", default=[], help="describe and replay these seeds")
     add("--named", choices=[*NAMED, "each"], nargs="+", default=[], help="describe and run these scenarios")
     add("--without", choices=TRAITS, nargs="+", default=[], help="turn off these traits, to find the cause of a loss")
-    add("--plain", type=float, default=0.2, help="the share of the seeds whose instances are plain SGLang servers")
-    add("--working-sets", type=float, default=0.25, help="the share of the seeds in which agents fill the caches")
-    add("--fixed-roles", type=float, default=0.25, help="the share of the remaining seeds that have fixed roles")
+    add("--plain", type=float, default=mix.plain, help="the share of the seeds whose instances are plain SGLang servers")
+    add("--working-sets", type=float, default=mix.working_sets, help="the share of the seeds in which agents fill the caches")
+    add("--fixed-roles", type=float, default=mix.fixed_roles, help="the share of the remaining seeds that have fixed roles")
     add("--policy", default=DEFAULT_POLICY, help="the pool's placement policy")
     add("--control", dest="policy", action="store_const", const=LEAST_REQUESTS, help="compare the balancer with itself")
     add("--max-runs", type=int, default=MAX_RUNS, help="how often the pool may run where noise leaves a loss in doubt")
@@ -70,12 +69,7 @@ def _parse_options() -> argparse.Namespace:
 
 
 def _draw(options: argparse.Namespace, seed: int) -> Scenario:
-    is_working_set = Random(f"is working set {seed}").random() < options.working_sets
-    scenario = draw_working_set(seed) if is_working_set else draw_scenario(seed, options.without)
-    scenario = add_plain_servers(scenario, options.plain)
-    if is_working_set or scenario.dispatch is Dispatch.SGLANG:
-        return scenario
-    return add_fixed_roles(scenario, options.fixed_roles)
+    return Mix(options.working_sets, options.plain, options.fixed_roles).draw(seed, options.without)
 
 
 def _replay(options: argparse.Namespace) -> Iterator[Comparison]:

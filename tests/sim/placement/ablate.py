@@ -6,8 +6,11 @@ import argparse
 import gc
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 
+from kvferry.config import Placement
 from kvferry.router.scheduling.least_cost import LeastCost
+from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.terms import Terms
 from kvferry.sim.config import Admission
 from kvferry.sim.deployments import estimate_deployment
@@ -17,13 +20,12 @@ from kvferry.sim.router import Routing, Simulation
 from kvferry.sim.traces import load_trace
 from kvferry.sim.workload import convert_trace, set_rate
 from tests.sim.placement.compare import DEFAULT_POLICY, Result, compare_goodputs, measure
-from tests.sim.placement.draw import draw_scenario
+from tests.sim.placement.mix import Mix
 from tests.sim.placement.scenario import Phase, Scenario
 
 _MOVES = "moves"
 _RECALLS = "recalls"
 _PARTS = (*Terms._fields, _MOVES, _RECALLS)
-_MIN_CHANGE = 1.1  # Chance alone often changes a run by less.
 _DEPLOYMENT = "llama-70b-4xh100"
 _BLOCK_TOKENS = 512
 
@@ -31,23 +33,21 @@ _BLOCK_TOKENS = 512
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=40, help="the number of seeds")
+    parser.add_argument("--seeds", type=int, default=100, help="the number of seeds")
     parser.add_argument("--without", choices=_PARTS, nargs="+", default=_PARTS, help="what to remove, one at a time")
     parser.add_argument("--trace", nargs=2, action="append", default=[], metavar=("FILE", "RATE"), help="also replay a trace")
     options = parser.parse_args()
-    scenarios = [draw_scenario(seed) for seed in range(options.first, options.first + options.seeds)]
+    scenarios = [Mix().draw(seed) for seed in range(options.first, options.first + options.seeds)]
     traces = [_load_scenario(Path(path), float(rate)) for path, rate in options.trace]
     gc.freeze()
     whole = [_run_without("", each) for each in scenarios]
-    print("without, seeds that get worse, seeds that get better, lowest ratio, goodput on each trace")
+    print("without, mean ratios of throughput, latency and goodput, goodput on each trace")
     for name in "nothing", *options.without:
         results = whole if name == "nothing" else [_run_without(name, each) for each in scenarios]
-        ratios = list(map(_compare, results, whole))
-        num_worse = sum(min(each) < 1 / _MIN_CHANGE for each in ratios)
-        num_better = sum(max(each) > _MIN_CHANGE for each in ratios)
-        lowest = min(map(min, ratios), default=1.0)
+        ratios = map(_compare, results, whole)
+        means = [f"{fmean(column):6.3f}" for column in zip(*ratios, strict=True)]
         goodputs = [f"{_run_without(name, each).goodput:6.2f}" for each in traces]
-        print(f"{name:10} {num_worse:4} {num_better:4} {lowest:6.2f}", *goodputs, flush=True)
+        print(f"{name:10}", *means, *goodputs, flush=True)
 
 
 def _compare(after: Result, before: Result) -> tuple[float, float, float]:
@@ -64,17 +64,20 @@ def _load_scenario(path: Path, rate: float) -> Scenario:
 
 
 def _run_without(name: str, scenario: Scenario) -> Result:
-    weights = Terms._make(float(each != name) for each in Terms._fields)
+    policy = create_policy(Placement.AUTO)
+    assert isinstance(policy, LeastCost)
+    policy.weights = Terms._make(float(each != name) for each in Terms._fields)
     routing = Routing(
         DEFAULT_POLICY,
         scenario.objectives,
+        dispatch=scenario.dispatch,
         admission=Admission.QUEUE,
         num_routers=scenario.num_routers,
         has_objective=False,
         has_moves=name != _MOVES,
         has_recalls=name != _RECALLS,
     )
-    return measure(scenario, Simulation(scenario.cluster, routing, LeastCost(weights=weights)))
+    return measure(scenario, Simulation(scenario.cluster, routing, policy))
 
 
 if __name__ == "__main__":
