@@ -49,8 +49,6 @@ class Router:
             policy.weights = _HANDOFF_WEIGHTS
         with mock.patch("kvferry.router.cluster.open_store", return_value=store):
             self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics(), policy)
-        if plan.favors_handoffs:  # A run is so short that it would otherwise spend most of its time on measuring the network.
-            self.cluster.scheduler.network.is_being_measured = lambda *_: False
         self.cluster.shared.router_id = f"router-{len(world.routers):02}"
         self.cluster.rng.seed(world.rng.random())
         # These are costly, and only write to the log or watch for stalls of the router's loop, which no plan has.
