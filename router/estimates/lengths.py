@@ -70,7 +70,8 @@ class Lengths:
 
     def predict(self, min_tokens: int, max_tokens: int, prompt_cost: float) -> Response:
         """Predict a response within these bounds, of which 0 is none. ``prompt_cost`` is a mean prefill in output tokens."""
-        length = self._overall.value
+        # A limit above the length of a typical response is rarely reached, so it says nothing.
+        length = max_tokens if 0 < max_tokens <= _DEFAULT_TOKENS else self._overall.value
         inverse = 0.0
         if means := self._means.get(max_tokens.bit_length()):
             length = means[0].value

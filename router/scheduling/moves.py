@@ -20,8 +20,9 @@ from kvferry.router.scheduling.shortlists import Shortlists
 
 # The streams that one router tries to move off an instance between two of its reports. It also stops once as many stay.
 _MAX_MOVES = 8
-# A move takes about this many steps besides its transfer.
+# A move takes about this many steps besides its transfer. It is not worth that near a stream's end.
 _PAUSE_STEPS = 8
+_MIN_TOKENS_LEFT = 4 * _PAUSE_STEPS
 
 
 class Round:
@@ -79,7 +80,7 @@ class Round:
         if self._num_preempted > 0:
             self._num_preempted -= demand.num_samples
             return None
-        if num_left <= MIN_CLEAR_RATIO * _PAUSE_STEPS:
+        if num_left < _MIN_TOKENS_LEFT:
             return None
         forecast = self._create_forecast(demand, now)
         forecast.num_tokens = max(1, num_tokens)
