@@ -8,6 +8,7 @@ from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.forecast import Forecast, PrefillPlan
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO
 from kvferry.router.scheduling.recalls import MIN_RECALL_SECONDS
+from kvferry.types import Role
 
 # The expected TPOT misses that one prefill may cause.
 _MAX_RISK = 0.1
@@ -38,6 +39,24 @@ def _is_worth_waiting(record: Record, other_hit: float, forecast: Forecast) -> b
 
 def _predict_start(record: Record, forecast: Forecast) -> float:
     return forecast.assess(record).queue + record.batch.predict_delay(forecast.now)
+
+
+def list_needlessly_queued(records: Sequence[Record], forecast: Forecast) -> list[Record]:
+    """Return the pooled instances beyond ``--max-backlog``, if a prefill instance has a shorter queue and about as long a hit.
+
+    Under overload, that one's room admits each request. Saving the hand-off would let the pooled queues grow without bound.
+    """
+    demand = forecast.demand
+    if not demand.num_waiting or demand.has_right_of_way:
+        return []
+    fixed = [each for each in records if each.instance.role is Role.PREFILL]
+    if not fixed:
+        return []
+    soonest = min(each.backlog.prefills.busy_until for each in fixed)
+    latest = max(soonest, forecast.now + demand.max_backlog)
+    max_hit = max(forecast.get_hit_ratio(each) for each in fixed if each.backlog.prefills.busy_until <= latest)
+    beyond = [each for each in records if each.instance.role is Role.BOTH and each.backlog.prefills.busy_until > latest]
+    return [each for each in beyond if forecast.get_hit_ratio(each) < max_hit + MIN_HIT_RATIO]
 
 
 def risks_objective(plan: PrefillPlan, forecast: Forecast, tpot_objective: float) -> bool:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.fleet.records import Record
-from kvferry.router.scheduling.bounds import list_needlessly_full, may_bypass_flood, risks_objective
+from kvferry.router.scheduling.bounds import list_needlessly_full, list_needlessly_queued, may_bypass_flood, risks_objective
 from kvferry.router.scheduling.cost import Pricing
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
@@ -109,7 +109,8 @@ class LeastCost(PlacementPolicy):
         decodes = list(dict.fromkeys(shortlists.decodes + pooled))
         full = list_needlessly_full(decodes, forecast)
         decodes = [each for each in decodes if each not in full]
-        hosts = [each for each in decodes if self._may_serve_alone(each, candidates, forecast)]
+        queued = list_needlessly_queued(shortlists.prefills + decodes, forecast)
+        hosts = [each for each in decodes if each not in queued and self._may_serve_alone(each, candidates, forecast)]
         # With an objective, requests queue in order to protect TPOT. Trading TPOT away for them would only lengthen that queue.
         urgency = 1.0 if self.tpot_objective else 1 + forecast.demand.num_waiting / len(prefills)
         pricing = Pricing(
@@ -127,6 +128,8 @@ class LeastCost(PlacementPolicy):
         senders = [plans[each] for each in shortlists.prefills if candidates.prefills and not each.is_isolated]
         if options:
             senders = [each for each in senders if each.record not in full]
+        if queued:
+            senders = [each for each in senders if each.record not in queued]
         if options and not self.weights:
             senders = _drop_hopeless(senders, min(options, key=_RANK), decodes, pricing)
         max_rank = math.inf
