@@ -137,6 +137,7 @@ class Gate:
                 await asyncio.wait({result}, timeout=max(seconds, 0.001) if seconds < math.inf else None)
         finally:
             self._waiters.end_wait(entry)
+            self.controller.on_demand.note_wait_end(entry.demand, self._now())
             self._metrics.histogram("queue_seconds").observe(self._now() - started)
         self._waiters.wake()  # The next admission runs only after the caller has placed this request.
         return result.result() if result.done() else self.controller.expire(entry, self._now())

@@ -111,7 +111,10 @@ def measure_needed_instances(
     needed = {}
     for model, records in _group_ready(scheduler.registry).items():
         load = _sum_queued(model, controller, others or Work(), now)
-        queued = Queued(load.num_requests, load.growth)
+        num_requests = load.num_requests
+        if controller.on_demand.is_wanted(model, now):
+            num_requests = max(1, num_requests)
+        queued = Queued(num_requests, load.growth)
         needs = _list_needs(records, scheduler)
         ready = Counter(each.instance.role for each in records)
         needed[model] = {role: estimate_instances(role, needs, ready, queued) for role in _ROLES}

@@ -3,6 +3,7 @@
 import asyncio
 import re
 
+import pytest
 from google.protobuf.json_format import ParseDict
 
 from kvferry.cli.fleet_status.snapshot import Health, Snapshot
@@ -72,7 +73,24 @@ async def test_wait_for_an_instance_outlasts_the_default_idle_timeout(pods, monk
     await asyncio.wait([response], timeout=2)
     assert not response.done()
     response.cancel()
+
+
+@pytest.mark.parametrize("does_start", [True, False])
+async def test_instance_is_needed_until_it_has_started_although_its_client_has_left(pods, monkeypatch, does_start):
+    router = await start_router(pods)
+    response = asyncio.ensure_future(ask(router, "m"))
+    await wait_for_queue(router, 1)
+    response.cancel()
     await wait_for_queue(router, 0)
+    assert await read(router, "pool_needed_instances") == {0.01}
+
+    if does_start:
+        await pods.start("m")
+        await eventually(router.router.cluster.registry.is_ready, "the instances are ready")
+        assert await read(router, "pool_needed_instances") == {0}
+        await pods.stop(router, "m")
+    else:
+        monkeypatch.setattr("kvferry.router.admission.on_demand.MAX_START_SECONDS", 0.0)
     assert await read(router, "pool_needed_instances") == {0}
 
 
