@@ -1,8 +1,8 @@
 """Keeps a request that names a medium only by its ``uuid`` on the instances that have received the medium itself.
 
 vLLM looks such a medium up in its own cache, and refuses the request if that lacks it. The routing history remembers where each
-ID was sent with its data, and other routers learn that with the routes. An instance may have evicted the medium, and a router may
-have started later, so a refused request also tries the other instances.
+ID was sent with its data or was found, and other routers learn that with the routes. An instance may have evicted the medium, and
+a router may have started later, so a refused request also tries the other instances.
 """
 
 from __future__ import annotations

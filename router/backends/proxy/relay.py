@@ -79,6 +79,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
         if request.status < 400:  # The engine refused with an error event.
             exchange.error = refusal
         exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")
+    else:
+        request.note_served()
     finally:
         if request.native:
             request.native.finish()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -184,10 +184,15 @@ class ProxyRequest(ABC, Generic[B]):
     def _list_ready(self, side: int) -> list[str]:
         return self._backend.registry.list_ready(self._model, self._backend.engine, side)
 
-    def _record_media(self, pair: Pair) -> None:
-        """Let all routers know which instances receive the media that have an ID."""
+    def note_served(self) -> None:
+        """Remember which instances had the media that the request only names, so that the next one need not search."""
+        if self._media.ids.named and self.run.progress.has_output and (pair := self.run.position.pair):
+            self._record_media(self._media.ids.named, pair)
+
+    def _record_media(self, ids: Sequence[int], pair: Pair) -> None:
+        """Let all routers know which instances have the media with these hashed IDs."""
         backend = self._backend
-        keys = [(key, 1.0) for key in self._media.ids.sent]
+        keys = [(key, 1.0) for key in ids]
         if backend.history:
             backend.history.record(keys, pair.key)
         if backend.scheduler.outbox is not None:
@@ -225,7 +230,7 @@ class ProxyRequest(ABC, Generic[B]):
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
         if self._media.ids.sent:
-            self._record_media(pair)
+            self._record_media(self._media.ids.sent, pair)
         self.refusal = None
         if not self.is_resumed:
             self.prefill_usage = None

@@ -1,14 +1,20 @@
 """Media that a request links to, or names only by their ID."""
 
+import contextlib
 import json
 
 import pytest
+from aiohttp import web
 
+from kvferry.config import Engine
 from kvferry.router.backends.proxy.media_references import MediaSearch, find_media_ids
 from kvferry.router.backends.proxy.prefixes.routing_keys import derive_keys
 from kvferry.router.backends.proxy.resume.movable import has_media_url
 from kvferry.router.payloads import bodies
 from kvferry.router.scheduling.history import RoutingHistory
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.streams import StreamingEngine
+from tests.fakes.vllm import listening
 
 INLINE = "data:image/png;base64," + "A" * 5000
 
@@ -58,6 +64,42 @@ def test_search_prefers_instances_with_all_media_then_tries_each_other_one_once(
     assert not search.note_miss("d2", decodes)
     assert search.note_miss("d1", decodes)
     assert not search.note_miss("d3", decodes)
+
+
+class MediaEngine(StreamingEngine):
+    """Refuses every chat, unless it has the image."""
+
+    mode = ""
+    has_image = False
+    num_misses = 0
+
+    async def handle(self, request):
+        if request.path == "/v1/chat/completions" and not self.has_image:
+            self.num_misses += 1
+            return web.json_response({"message": "Cache miss for image at index 0 but data is not provided."}, status=400)
+        return await super().handle(request)
+
+
+@pytest.mark.parametrize("streams", [False, True])
+async def test_new_router_searches_for_a_medium_only_once(streams):
+    async def ask(number):
+        content = [{"type": "text", "text": f"{number}? " * 100}, link(None, uuid="a")]
+        body = {"model": "m", "stream": streams, "messages": [{"role": "user", "content": content}]}
+        response = await cluster.http.post("/v1/chat/completions", json=body)
+        assert response.status_code == 200
+        await eventually(lambda: not cluster.router.cluster.gate.controller.running, "the request has ended")
+        return sum(each.num_misses for each in engines)
+
+    engines = [MediaEngine({}) for _ in range(4)]
+    engines[-1].has_image = True
+    async with contextlib.AsyncExitStack() as stack:
+        urls = tuple([await stack.enter_async_context(listening(each)) for each in engines])
+        cluster = await stack.enter_async_context(serving([], prefill=urls, decode=urls, engine=Engine("vllm")))
+        records = cluster.router.cluster.registry.records
+        await eventually(lambda: sum(each.is_ready for each in records.values()) == len(engines), "all are ready")
+        num_misses = await ask(0)
+        for number in range(1, 9):
+            assert await ask(number) == num_misses
 
 
 @pytest.mark.parametrize("where", ["text", "system"])
