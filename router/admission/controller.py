@@ -91,8 +91,9 @@ class Controller:
         lane = self._capacity.find_lane(demand)
         self._lanes.add(entry, lane, self.limits.weights.get(entry.tenant, 1.0), now)
         self._sessions.note_arrival(demand, now)
-        is_deferred = self.limits.defers_cold_requests and self._sessions.is_cold(demand)
-        entry.due = math.inf if is_deferred else now
+        may_defer = self.limits.defers_cold_requests and not self._lanes.shares[entry].is_urgent(entry)
+        entry.is_cold = may_defer and self._sessions.is_cold(demand)
+        entry.due = math.inf if entry.is_cold else now
         is_next = lane not in self.queues or not has_prompt(demand)
         may_run = is_next and self._pick([entry], now) is entry
         if may_run and not self.limits.ttft_objective:
@@ -104,9 +105,9 @@ class Controller:
         if prediction and not is_next and self._capacity.avoids_queue(prediction, self.queues[lane].peek().demand, now):
             may_run = self._pick([entry], now) is entry
         entry.cold_seconds = self._sessions.predict_cold_seconds(demand)
-        if is_deferred:
+        if entry.is_cold:
             entry.due = self._sessions.find_due(entry, self.queues.get(lane), now)
-        elif self.limits.defers_cold_requests:
+        elif may_defer:
             entry.is_resident = self._sessions.is_resident(demand)
         self._lanes.enqueue(entry, lane, self.limits.weights, now)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
@@ -155,6 +156,12 @@ class Controller:
             records = [*self._capacity.list_prefills(entry.demand), *self._capacity.list_decodes(entry.demand)]
         return max((each.batch.worked_at for each in records), default=-math.inf)
 
+    def count_deferred(self, now: float) -> int:
+        """Return the waiting requests that are held back so that cached sessions can go on."""
+        queues = [each for each in self.queues.values() if self._sessions.starts_sessions(each.peek().demand)]
+        held = [each for each in queues if self._sessions.would_thrash(each.peek().demand, now)]
+        return sum(now < entry.due and self.queues[lane] in held for entry, lane in self.waiting.items())
+
     def list_shares(self) -> Iterator[tuple[str, Shares]]:
         """Yield each base model with its tenants' shares."""
         return ((model, shares) for (_, model), shares in self._lanes.models.items())
@@ -178,7 +185,7 @@ class Controller:
         """Forget a request in any state."""
         self._capacity.refused.pop(entry, None)
         if entry in self.running:
-            self._sessions.note_end(entry.demand, self.running[entry], now)
+            self._sessions.note_end(entry, self.running[entry], now)
             smoothing = _DURATION_SMOOTHING if self._mean_duration else 1.0
             self._mean_duration += smoothing * (now - self.running[entry] - self._mean_duration)
         self._lanes.remove(entry, now)
@@ -225,6 +232,7 @@ class Controller:
         if not (entry.is_resident and self._sessions.is_evicted(entry.demand)):
             return False
         queue = self._lanes.get_queue(entry)
+        entry.is_cold = True
         entry.is_resident = False
         queue.defer(entry, self._sessions.find_due(entry, queue, now))
         return True

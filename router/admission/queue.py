@@ -34,7 +34,8 @@ class Entry:
         has_right_of_way: When it was admitted, its tenant was within its share and another one had waiting requests.
         num_waiting: The requests that it has left behind in the queues of all routers.
         max_backlog: The limit on an instance's queue by which it was admitted, in seconds.
-        due: Requests of its priority that arrive after this time cannot pass it. Unless it is deferred, that is its arrival.
+        due: Requests of its priority that arrive after this time cannot pass it. Unless it ``is_cold``, that is its arrival.
+        is_cold: It has been deferred, because it must compute its conversation.
         is_resident: Its prefix is cached in memory. If that is evicted before its turn, it is deferred after all.
         cold_seconds: The time of its prefill without any hit. It must not change while it is queued.
     """
@@ -52,6 +53,7 @@ class Entry:
     num_waiting: int = 0
     max_backlog: float = math.inf
     due: float = 0.0
+    is_cold: bool = False
     is_resident: bool = False
     cold_seconds: float = 0.0
 

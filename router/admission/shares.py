@@ -140,9 +140,13 @@ class Shares:
         """Apply the results of the other routers' :meth:`list_tags`."""
         self._has_foreign = bool(self._tenants and tags.difference(map(_hash_tenant, self._tenants)))
 
+    def is_urgent(self, entry: Entry) -> bool:
+        """Return whether a less urgent request is running."""
+        return entry.priority < max(self._priorities, default=-math.inf)
+
     def may_overtake(self, entry: Entry, *, among_own: bool) -> bool:
         """Return whether a less urgent request is running that no other has overtaken. This at most doubles the engines' load."""
-        if entry.priority >= max(self._priorities, default=-math.inf):
+        if not self.is_urgent(entry):
             return False
         balance = 0
         for other, has_overtaken in self.running.items():

@@ -25,10 +25,11 @@ def find_continued(prefixes: Prefixes, last_keys: Container[int]) -> int | None:
 
 
 class Eviction(NamedTuple):
-    """The tokens that a cache must drop, and when the newest of them were last used."""
+    """The tokens that a cache must drop, and when the newest of them were last used, by the prompt with ``last_key``."""
 
     num_tokens: float
     used_at: float
+    last_key: int
 
 
 @dataclass(slots=True)
@@ -81,11 +82,11 @@ class CacheReplay:
         if num_excess <= 0 or not self._prompts:
             return None
         num_freed = 0
-        for prompt in self._prompts.values():
-            num_freed += prompt.num_own_tokens
+        for last_key in self._prompts:
+            num_freed += self._prompts[last_key].num_own_tokens
             if num_freed >= num_excess:
                 break
-        return Eviction(min(num_excess, num_new_tokens), prompt.used_at)
+        return Eviction(min(num_excess, num_new_tokens), self._prompts[last_key].used_at, last_key)
 
     def measure_fill(self, max_tokens: float) -> float:
         """Return the part of the cache that is in use, from 0 to 1."""

@@ -20,16 +20,20 @@ TICK_SECONDS = 0.05
 class Instance:
     """One instance whose cache is full of sessions. They never end, and at least one of them is always running."""
 
-    def __init__(self, **limits):
+    def __init__(self, num_single_requests=0, kv_share=0.5, **limits):
         self.now = 0.0
         self.scheduler = create_pool([Role.BOTH])
-        self.scheduler.registry.records["i0"].backlog.kv.max_cached_tokens = (NUM_CACHED + 0.5) * SESSION_TOKENS
+        kv = self.scheduler.registry.records["i0"].backlog.kv
+        kv.max_cached_tokens = (NUM_CACHED + 0.5) * SESSION_TOKENS
+        kv.kv_share = kv_share  # By default, the running requests alone would leave room.
         self.controller = Controller(self.scheduler, Limits(**limits))
         self.started_at = {}
         self._rng = Random(0)
         self._history = RoutingHistory()
         self._flights = {}
         self._prompts = {}
+        for _ in range(num_single_requests):
+            self._finish(self.send())
         self._turns = [self.send() for _ in range(NUM_CACHED)]
         self.run(1.0)
 
@@ -99,6 +103,7 @@ def test_cold_request_waits_while_cached_sessions_go_on():
     num_started = len(instance.started_at)
     instance.run(3 * TICK_SECONDS)
     assert list(instance.controller.waiting) == [cold]
+    assert instance.controller.count_deferred(instance.now) == 1
     assert len(instance.started_at) == num_started + 3
 
 
@@ -125,24 +130,44 @@ def test_idle_instance_takes_a_cold_request_at_once():
 def test_sessions_that_have_ended_are_not_protected():
     instance = Instance()
     instance.end_sessions(num_left=2)
-    instance.run(30 * TICK_SECONDS)
+    instance.run(4 * TICK_SECONDS)
     assert instance.send() in instance.controller.running
 
 
 def test_short_prompt_passes_a_deferred_one():
     instance = Instance()
     cold = instance.send()
-    short = instance.send(NEW_TOKENS)
+    short = instance.send(SESSION_TOKENS // 10)
     instance.admit()
     assert short in instance.controller.running
     assert cold in instance.controller.waiting
 
 
-def test_deferral_does_not_depend_on_the_queue_of_another_tenant_or_of_a_lower_priority():
+def test_deferral_does_not_depend_on_the_queue_of_another_tenant():
     instance = Instance()
     first, *_, last = (instance.send() for _ in range(10))
     assert last.due > first.due
-    assert instance.send(tenant="other").due == instance.send(priority=-1).due == first.due
+    assert instance.send(tenant="other").due == first.due
+
+
+def test_urgent_request_does_not_wait_for_less_urgent_sessions():
+    instance = Instance()
+    assert instance.send(priority=-1) in instance.controller.running
+
+
+def test_single_requests_do_not_wait_for_sessions():
+    instance = Instance(num_single_requests=2 * NUM_CACHED)
+    assert instance.send() in instance.controller.running
+
+
+def test_request_that_could_only_wait_in_the_engine_waits_in_the_router():
+    instance = Instance(num_single_requests=2 * NUM_CACHED, kv_share=1.0)
+    cold = instance.send()
+    assert cold in instance.controller.waiting
+    assert instance.controller.count_deferred(instance.now) == 0
+    instance.end_sessions(num_left=NUM_CACHED - 1)
+    instance.admit()
+    assert cold in instance.controller.running
 
 
 def test_deferral_leaves_half_of_the_time_until_a_deadline():

@@ -34,7 +34,7 @@ def test_replay_predicts_what_a_cache_of_blocks_evicts():
         prompts[agent] = prompt
         if now >= 50:  # The cache is full, so the next block evicts the end of the oldest prompt that it still has.
             oldest = min(time for key, time in used_at.items() if cache.match([key]))
-            assert replay.predict_eviction(BLOCK_TOKENS, max_tokens) == (BLOCK_TOKENS, oldest)
+            assert replay.predict_eviction(BLOCK_TOKENS, max_tokens)[:2] == (BLOCK_TOKENS, oldest)
         prefixes, num_tokens = describe(prompt)
         assert round(replay.match(prefixes, max_tokens) * num_tokens) == cache.match(prompt)
         used_at.update(dict.fromkeys(prompt, now))
@@ -47,7 +47,7 @@ def test_eviction_names_the_newest_prompt_that_must_go():
     for now in range(4):
         cache.add(*describe([10 + now, 20 + now]), 90, now)
     assert cache.predict_eviction(10, 90) is None
-    assert cache.predict_eviction(40, 90) == (30, 1)
+    assert cache.predict_eviction(40, 90) == (30, 1, 21)
 
 
 def take_turns(reuse, rng, times, continued_share):
