@@ -76,7 +76,7 @@ TABLE: tuple[Metric, ...] = (
         "pool_needed_instances",
         Kind.GAUGE,
         ("model", "role"),
-        "Instances of a role that the arrivals would keep fully busy, with a bounded share for the queue. 0 for an idle model.",
+        "Instances of a role that the arrivals and a bounded share of the queue, or the cached sessions, would fill. 0 if idle.",
     ),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),

@@ -10,7 +10,13 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Controller, Limits
-from kvferry.router.admission.sizing import Queued, divide_by_instances, estimate_instances, estimate_utilization
+from kvferry.router.admission.sizing import (
+    Queued,
+    divide_by_instances,
+    estimate_cache_use,
+    estimate_instances,
+    estimate_utilization,
+)
 from kvferry.router.fleet.records import Record
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.duties.needs import Needs
@@ -107,7 +113,7 @@ def measure_pressure(scheduler: Scheduler, controller: Controller, now: float, o
 def measure_needed_instances(
     scheduler: Scheduler, controller: Controller, now: float, others: Work | None = None
 ) -> dict[str, dict[Role, float]]:
-    """Return for each base model and role how many instances the load would keep fully busy."""
+    """Return for each base model and role how many instances the load would keep fully busy, or fill with its sessions."""
     needed = {}
     for model, records in _group_ready(scheduler.registry).items():
         load = _sum_queued(model, controller, others or Work(), now)
@@ -117,7 +123,8 @@ def measure_needed_instances(
         queued = Queued(num_requests, load.growth)
         needs = _list_needs(records, scheduler)
         ready = Counter(each.instance.role for each in records)
-        needed[model] = {role: estimate_instances(role, needs, ready, queued) for role in _ROLES}
+        cache_use = estimate_cache_use(records, scheduler.get_profile(records[0].instance), now) if records else 0.0
+        needed[model] = {role: estimate_instances(role, needs, ready, queued, cache_use) for role in _ROLES}
     return needed
 
 

@@ -3,15 +3,21 @@
 Overloaded instances show only that they are full. The rest of the demand is the rate at which the routers' queues grow. The
 queues' length is no such measure, because it grows without a bound under the slightest overload, and stays high while new
 instances start. So it adds only a bounded share.
+
+Sessions that hit the caches compute little, but would compute much more on fewer instances. So their caches count too.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from kvferry.router.admission.controller import REQUESTS_PER_DECODE
+from kvferry.router.estimates.engines import Profile
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.duties.needs import Needs
 from kvferry.types import Role
 
@@ -22,6 +28,8 @@ _MAX_QUEUE_SHARE = 0.25
 # A model counts as used for longer than a scrape interval, so that an autoscaler sees even a single short request.
 _IDLE_SECONDS = 60.0
 _MIN_INSTANCES_IN_USE = 0.01
+# The working set is a mean over this time, which spans several turns of an agent.
+_WORKING_SET_SECONDS = 120.0
 
 
 class Queued(NamedTuple):
@@ -50,12 +58,29 @@ def estimate_utilization(role: Role, pools: Sequence[Needs], ready: Counter[Role
     return utilization + min(queue_seconds / _DRAIN_SECONDS, max_share)
 
 
-def estimate_instances(role: Role, pools: Sequence[Needs], ready: Counter[Role], queued: Queued) -> float:
-    """Return how many instances of ``role`` the load would keep fully busy. That is 0 only if the model is not in use."""
+def estimate_cache_use(records: Sequence[Record], profile: Profile, now: float) -> float:
+    """Return the fraction of a model's ready instances that its sessions take with their caches, or 0 if that is unknown.
+
+    A session that pauses for longer than an instance takes to recompute its whole cache counts only as much as recomputing it.
+    """
+    sizes = [each.backlog.kv.max_cached_tokens for each in records if each.instance.role.prefills]
+    if not sizes or math.inf in sizes:
+        return 0.0
+    num_tokens = max(1.0, profile.prompt_tokens.value)
+    seconds_per_token = profile.prefill.predict(*profile.describe_prefill(num_tokens, num_tokens)) / num_tokens
+    refill_seconds = seconds_per_token * fmean(sizes)
+    return profile.reuse.measure_working_set(now - _WORKING_SET_SECONDS, refill_seconds, now) / sum(sizes)
+
+
+def estimate_instances(role: Role, pools: Sequence[Needs], ready: Counter[Role], queued: Queued, cache_use: float) -> float:
+    """Return how many instances of ``role`` the load would fill. That is 0 only if the model is not in use."""
     if not queued.num_requests and all(each.idle_seconds >= _IDLE_SECONDS for each in pools):
         return 0.0
     if any(each.typical.requests for each in pools):
-        num_instances = estimate_utilization(role, pools, ready, queued) * max(1, ready[role])
+        utilization = estimate_utilization(role, pools, ready, queued)
+        if role.prefills:
+            utilization = max(utilization, cache_use)
+        num_instances = utilization * max(1, ready[role])
     else:  # Only a running instance can show what a request costs.
         num_instances = min(1.0, queued.num_requests / REQUESTS_PER_DECODE)
     return max(_MIN_INSTANCES_IN_USE, round(num_instances, 2))

@@ -57,6 +57,9 @@ class CacheReplay:
         self._segments: dict[int, _Segment] = {}
         self._num_tokens = 0
 
+    def has_prompt(self, last_key: int) -> bool:
+        return last_key in self._prompts
+
     def add(self, prefixes: Prefixes, num_tokens: int, max_tokens: float, now: float) -> int:
         """Add a prompt in place of the one that it continues, and return how many of its tokens no other prompt has."""
         continued = find_continued(prefixes, self._prompts)

@@ -24,9 +24,9 @@ class Reuse:
         self._mean_pause = Ratio(0.0)  # Long pauses weigh more, so that retries do not count.
         self._first_number = 0
         self._num_rows = 0
-        # A row for each prompt. The last two columns describe the prompt that it has continued.
-        self._table = np.zeros((4, 2 * _MAX_PROMPTS))
-        self._sent_at, self._idle_tokens, self._pauses, self._continued_tokens = self._table
+        # A row for each prompt. The last three columns describe the prompt that it has continued.
+        self._table = np.zeros((5, 2 * _MAX_PROMPTS))
+        self._sent_at, self._idle_tokens, self._pauses, self._continued_tokens, self._hit_tokens = self._table
 
     def add(self, prefixes: Prefixes, num_tokens: int, caches: Mapping[CacheReplay, float], now: float) -> None:
         """Note a prompt that was sent to some caches, which are given with their sizes in tokens."""
@@ -40,6 +40,8 @@ class Reuse:
             self._mean_pause.add(pause**2, pause)
             self._pauses[row] = pause
             self._continued_tokens[row] = self._idle_tokens[earlier_row]
+            if any(cache.has_prompt(continued) for cache in caches):
+                self._hit_tokens[row] = self._idle_tokens[earlier_row]
             self._idle_tokens[earlier_row] = 0
         own_tokens = []
         for cache, max_tokens in caches.items():
@@ -74,6 +76,18 @@ class Reuse:
         num_continued = self._continued_tokens[first_recent:end].dot(is_longer)
         num_idle = self._idle_tokens[first_idle:end_idle].sum()
         return float(num_continued / (num_idle + num_tokens))
+
+    def measure_working_set(self, since: float, max_pause: float, now: float) -> float:
+        """Return the mean number of tokens that the caches have kept for the turns that hit them, by Little's law.
+
+        Only ``max_pause`` seconds of each pause count.
+        """
+        if self._first_number:  # Earlier rows are gone.
+            since = max(since, float(self._sent_at[0]))
+        end = self._num_rows
+        first = self._sent_at[:end].searchsorted(since)
+        token_seconds = self._hit_tokens[first:end].dot(self._pauses[first:end].clip(max=max_pause))
+        return float(token_seconds) / (now - since) if now > since else 0.0
 
     def _append_row(self, now: float) -> int:
         if self._num_rows == 2 * _MAX_PROMPTS:

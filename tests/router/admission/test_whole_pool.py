@@ -7,13 +7,14 @@ from statistics import fmean
 import pytest
 
 from kvferry.router.admission.controller import Controller, Limits
-from kvferry.router.admission.pressure import Load, Pressure, Work, measure_pressure
+from kvferry.router.admission.pressure import Load, Pressure, Work, measure_needed_instances, measure_pressure
 from kvferry.sim.config import Admission
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives
 from kvferry.sim.router import Routing, Simulation
 from kvferry.types import Role
 from tests.router.admission.large_model import MODEL, SPEC
+from tests.sim.placement.working_sets import Agents
 
 SECONDS = 60
 
@@ -94,3 +95,17 @@ def test_spare_prefill_instances_do_not_hide_a_lack_of_decode_capacity(num_poole
     scheduler.pools.update(0)
     scheduler.pools.pools[0].needs.load.streams = 3
     assert measure(scheduler, 0).both == expected
+
+
+@pytest.mark.parametrize("num_routers", [1, 2])
+def test_agents_that_hit_need_the_instances_that_cache_them(num_routers):
+    """They compute next to nothing, but would thrash the caches of fewer instances."""
+    agents = Agents(8, 0, own_tokens=100_000, new_tokens=10, output_tokens=5, max_open=8, think_seconds=15.0)
+    rounds = agents.draw_rounds(Random(0), 12, SPEC.engine.block_tokens)
+    routing = Routing("auto", Objectives(2, 4096, 0.05), admission=Admission.QUEUE, num_routers=num_routers)
+    simulation = Simulation(SPEC, routing)
+    simulation.run([request for requests in rounds for request in requests], max_seconds=180)
+    for router in simulation._routers:
+        needed = measure_needed_instances(router.scheduler, router._controller, simulation.cluster.env.now)[MODEL]
+        assert needed[Role.BOTH] == pytest.approx(agents.number * agents.own_tokens / SPEC.engine.kv_tokens, rel=0.15)
+        assert needed[Role.DECODE] < 0.1

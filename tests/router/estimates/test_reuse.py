@@ -78,3 +78,18 @@ def test_odds_follow_a_change_of_the_traffic():
     assert reuse.estimate_odds(4200 - 199, BLOCK_TOKENS, 4200) == pytest.approx(4, rel=0.25)
     take_turns(reuse, Random(0), range(4200, 5400), 0)
     assert reuse.estimate_odds(5400 - 199, BLOCK_TOKENS, 5400) == 0
+
+
+@pytest.mark.parametrize(
+    ("num_agents", "max_pause", "num_tokens"),
+    [(8, math.inf, 400), (8, 2, 100), (12, math.inf, 0)],
+    ids=["cached", "long pauses", "evicted"],
+)
+def test_working_set_counts_the_own_tokens_of_sessions_that_hit(num_agents, max_pause, num_tokens):
+    """Each second, another agent repeats its 50 tokens and a system prompt."""
+    reuse = Reuse()
+    caches = {CacheReplay(): 450}
+    for now in range(100):
+        first_key = 100 + 5 * (now % num_agents)
+        reuse.add(*describe([0, 1, *range(first_key, first_key + 5)]), caches, now)
+    assert reuse.measure_working_set(50, max_pause, 100) == num_tokens
