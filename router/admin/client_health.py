@@ -68,6 +68,11 @@ def describe_absence(model: str) -> pb.ClusterWarning:
     return pb.ClusterWarning(severity="error", message=message, model=model, affects_clients=True)
 
 
+def describe_cold_start(model: str) -> pb.ClusterWarning:
+    message = f"Model {model} is scaled to zero, and requests wait for its first instance. If none starts, check the autoscaler."
+    return pb.ClusterWarning(severity="warning", message=message, model=model)
+
+
 def _judge_failures(model: str, subject: str, outcomes: Outcomes) -> pb.ClusterWarning | None:
     failures = Counter[ErrorCause]({cause: count for cause, count in outcomes.errors.items() if cause.is_fleet_fault})
     ratio = failures.total() / max(outcomes.num_requests, 1)

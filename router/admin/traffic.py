@@ -14,6 +14,7 @@ from kvferry.router.admin.client_health import (
     RECENT_SECONDS,
     Queue,
     describe_absence,
+    describe_cold_start,
     list_failure_warnings,
     list_queue_warnings,
 )
@@ -138,7 +139,8 @@ class Traffic:
         models, accounts = self._series.count_outcomes(time.time() - RECENT_SECONDS)
         on_demand = self._gate.controller.on_demand
         absences = [describe_absence(model) for model in self._list_absent() if not on_demand.is_at_zero(model)]
-        warnings = [*list_failure_warnings(models, accounts), *absences, *list_queue_warnings(queues, roles)]
+        cold_starts = [describe_cold_start(model) for model in sorted(queues) if on_demand.is_at_zero(model)]
+        warnings = [*list_failure_warnings(models, accounts), *absences, *cold_starts, *list_queue_warnings(queues, roles)]
         if self._peers.has_earlier_release():
             warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
         return warnings

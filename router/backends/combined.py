@@ -148,6 +148,8 @@ class CombinedBackend:
             return None
         name = str(body.get("model") or "")
         engine = engines.get(name) or engines.get(name.rpartition(":")[0])
+        if engine is None:  # Both engines accept a request without a name, and SGLang accepts any name.
+            engine = next((each.engine for each in self._proxies.values() if each.find_only_model_at_zero()), None)
         return endpoints.get(engine) if engine else None
 
     async def _choose_engine(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:

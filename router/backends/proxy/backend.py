@@ -231,6 +231,13 @@ class ProxyBackend(ABC, Generic[M]):
         decodes = () if name else self.registry.find_standalone(ANY_MODEL, self.engine)
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
 
+    def find_only_model_at_zero(self) -> str | None:
+        """Return the fleet's base model if there is exactly one, it is of this engine, and it is scaled to zero."""
+        only = self._catalog.find_only_model() if self._on_demand.names else None
+        if only is None or not self._on_demand.is_at_zero(only):
+            return None
+        return only if self.registry.known_models[only].engine == self.engine else None
+
     async def tokenize(self, body: Mapping[str, Any]) -> list[int]:
         """Tokenize an operator's text on the least loaded instance of its model. Raises KvferryError."""
         records = [each for name, each in self.registry.records.items() if name in self.monitors and each.is_ready]

@@ -146,7 +146,10 @@ class ProxyRequest(ABC, Generic[B]):
         self.aborts = backend.aborts
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
         has_adapter = isinstance(adapter, str) and backend.engine == SGLANG and backend.registry.is_known_model(adapter)
-        self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
+        model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
+        if not model and call.body:  # A call without a body, such as a monitor's GET /version, must not start an instance.
+            model = backend.find_only_model_at_zero() or model
+        self.model = self._model = model
         self._prefixes: list[tuple[int, float]] = []
         self._conversation: Conversation | None = None
         self._prompt_size: tuple[int, int] | None = None

@@ -52,6 +52,45 @@ async def test_requests_wait_for_the_first_instance_of_a_new_router_and_again_af
         await pods.stop(router, "m")
 
 
+async def test_requests_that_need_not_name_the_only_model_also_start_it(pods):
+    router = await start_router(pods)
+    requests = [("/v1/completions", {"prompt": "the fox"})]
+    if pods.engine == "sglang":
+        requests.append(("/generate", {"text": "the fox"}))
+        requests += [("/v1/completions", {"model": name, "prompt": "the fox"}) for name in ("default", "any-name")]
+    for _ in range(2):
+        responses = asyncio.gather(*(router.http.post(path, json=body) for path, body in requests))
+        await wait_for_queue(router, len(requests))
+        assert await read(router, "queued_requests") == {len(requests)}
+        assert min(await read(router, "pool_needed_instances")) > 0
+
+        await pods.start("m")
+        assert [each.status_code for each in await responses] == [200] * len(requests)
+        await pods.stop(router, "m")
+
+
+async def test_query_about_the_engine_does_not_start_it(pods):
+    router = await start_router(pods)
+    response = await router.http.get("/version" if pods.engine == "vllm" else "/get_model_info")
+    assert response.status_code == 503
+
+
+async def test_status_names_the_model_for_whose_start_requests_wait(pods):
+    async def read_warnings():
+        cluster = (await router.http.post("/admin/api/GetCluster", json={})).json()
+        return [each["message"] for each in cluster["warnings"] if "scaled to zero" in each["message"]]
+
+    router = await start_router(pods)
+    assert await read_warnings() == ["Model m is scaled to zero. Its next request starts it."]
+    response = asyncio.ensure_future(ask(router, "m"))
+    await wait_for_queue(router, 1)
+    [warning] = await read_warnings()
+    assert warning.startswith("Model m is scaled to zero, and requests wait for its first instance.")
+    await pods.start("m")
+    assert (await response).status_code == 200
+    assert await read_warnings() == []
+
+
 async def test_status_shows_a_fault_only_while_requests_wait(pods):
     async def read_health():
         response = await router.http.post("/admin/api/GetCluster", json={})
