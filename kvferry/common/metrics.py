@@ -58,6 +58,7 @@ TABLE: tuple[Metric, ...] = (
     Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),
     Metric("queued_requests", Kind.GAUGE, ("model",), "Requests that wait in the router's queue."),
     Metric("queued_tokens", Kind.GAUGE, ("model",), "Uncached prompt tokens of those requests."),
+    Metric("deferred_requests", Kind.GAUGE, (), "Waiting requests that are held back so that cached sessions can go on."),
     Metric("queue_seconds", Kind.HISTOGRAM, (), "Time in the router's queue, for requests that had to wait.", _SECONDS),
     Metric(
         "rejected_requests",

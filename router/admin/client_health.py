@@ -68,6 +68,14 @@ def describe_absence(model: str) -> pb.ClusterWarning:
     return pb.ClusterWarning(severity="error", message=message, model=model, affects_clients=True)
 
 
+def describe_deferrals(num_requests: int) -> pb.ClusterWarning:
+    message = (
+        f"The sessions do not fit into the caches, so this router defers {format_count(num_requests, 'request')} while the "
+        "cached ones go on. Add or enlarge a store, or add instances."
+    )
+    return pb.ClusterWarning(severity="warning", message=message)
+
+
 def describe_cold_start(model: str) -> pb.ClusterWarning:
     message = f"Model {model} is scaled to zero, and requests wait for its first instance. If none starts, check the autoscaler."
     return pb.ClusterWarning(severity="warning", message=message, model=model)

@@ -15,6 +15,7 @@ from kvferry.router.admin.client_health import (
     Queue,
     describe_absence,
     describe_cold_start,
+    describe_deferrals,
     list_failure_warnings,
     list_queue_warnings,
 )
@@ -141,6 +142,8 @@ class Traffic:
         absences = [describe_absence(model) for model in self._list_absent() if not on_demand.is_at_zero(model)]
         cold_starts = [describe_cold_start(model) for model in sorted(queues) if on_demand.is_at_zero(model)]
         warnings = [*list_failure_warnings(models, accounts), *absences, *cold_starts, *list_queue_warnings(queues, roles)]
+        if num_deferred := self._gate.controller.count_deferred(self._clock.now()):
+            warnings.append(describe_deferrals(num_deferred))
         if self._peers.has_earlier_release():
             warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
         return warnings
@@ -150,6 +153,7 @@ class Traffic:
 
     def update_gauges(self) -> None:
         self.track()
+        self._metrics.gauge("deferred_requests").set(self._gate.controller.count_deferred(self._clock.now()))
         instances = self._metrics.gauge("model_instances")
         waits = self._metrics.gauge("queue_wait_seconds")
         instances.clear()

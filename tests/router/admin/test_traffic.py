@@ -125,6 +125,18 @@ async def test_lasting_queue_needs_attention_before_any_request_has_finished(mon
         assert traffic.list_warnings() == []
 
 
+async def test_deferred_sessions_are_told_apart_from_a_plain_queue(monkeypatch):
+    async with two_models(max_requests=1, max_queue=8) as router:
+        traffic = router.cluster.router.admin.traffic
+        async with occupied(router, num_waiting=3):
+            assert "\nkvferry_deferred_requests 0.0\n" in await router.cluster.metrics()
+            monkeypatch.setattr(router.cluster.router.cluster.gate.controller, "count_deferred", lambda now: 2)
+            assert "\nkvferry_deferred_requests 2.0\n" in await router.cluster.metrics()
+            [warning] = traffic.list_warnings()
+            assert "this router defers 2 requests" in warning.message
+            assert not warning.affects_clients
+
+
 @pytest.mark.parametrize("stream", [False, True])
 async def test_clients_that_leave_without_output_need_attention(stream, monkeypatch):
     monkeypatch.setattr("kvferry.router.admin.series.MIN_ABANDONED_SECONDS", 0)
