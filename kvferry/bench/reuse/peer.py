@@ -177,7 +177,7 @@ async def _wait_for_placement(directory: Directory, pair: Pair, namespace: Names
     keys = block_keys(namespace, worker.fingerprint, worker.layout.block_tokens, tokens)
     listing = await directory.nodes()
     async with asyncio.timeout(_PLACEMENT_TIMEOUT_SECONDS):
-        while not await find_whole_holders(directory, keys, listing, len(listing)):  # noqa: ASYNC110 - remote state
+        while not await find_whole_holders(directory, keys, listing):  # noqa: ASYNC110 - remote state
             await asyncio.sleep(_POLL_SECONDS)
 
 
