@@ -39,7 +39,8 @@ class Sessions:
         """
         if record := self._find_instance(demand):
             num_prompts = record.backlog.kv.max_cached_tokens / self._count_tokens(demand, record)
-            self._get_turns(record).add_arrival(demand.prefixes, num_prompts * self.predict_cold_seconds(demand), now)
+            seconds_each = self.predict_cold_seconds(demand) * record.backlog.speed.get_slowdown(now)
+            self._get_turns(record).add_arrival(demand.prefixes, num_prompts * seconds_each, now)
 
     def note_end(self, entry: Entry, started_at: float, now: float) -> None:
         if record := self._find_instance(entry.demand):
@@ -72,7 +73,7 @@ class Sessions:
         return self.is_cold(replace(demand, hit_ratios=hits))
 
     def predict_cold_seconds(self, demand: Demand) -> float:
-        """Return the time of a request's prefill without any hit, or 0 if it cannot be deferred."""
+        """Return the time of a request's prefill by the model's curve and without any hit, or 0 if it cannot be deferred."""
         if (record := self._find_instance(demand)) is None:
             return 0.0
         profile = self._scheduler.get_profile(record.instance)
@@ -90,7 +91,9 @@ class Sessions:
         if queue and tail and tail.priority <= entry.priority:
             seconds += queue.sum_cold_seconds(entry.tenant) * self._capacity.num_routers
             earliest = tail.due
-        due = now + _MAX_SLOWDOWN * seconds / self._capacity.count_prefills(entry.demand)
+        records = dict.fromkeys(self._capacity.list_prefills(entry.demand))
+        total_speed = sum(1 / each.backlog.speed.get_slowdown(now) for each in records)
+        due = now + _MAX_SLOWDOWN * seconds / total_speed
         return min(max(due, earliest), (now + entry.deadline) / 2)
 
     def would_thrash(self, demand: Demand, now: float) -> bool:

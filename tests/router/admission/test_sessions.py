@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.estimates.slowdown import Speed
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
@@ -148,6 +149,14 @@ def test_deferral_does_not_depend_on_the_queue_of_another_tenant():
     first, *_, last = (instance.send() for _ in range(10))
     assert last.due > first.due
     assert instance.send(tenant="other").due == first.due
+
+
+def test_deferral_follows_the_measured_speed_of_the_instances(monkeypatch):
+    instance = Instance()
+    usual = instance.send(tenant="usual")
+    monkeypatch.setattr(Speed, "get_slowdown", lambda *_: 2.0)
+    slow = instance.send(tenant="slow")
+    assert slow.due - slow.arrived == pytest.approx(2 * (usual.due - usual.arrived))
 
 
 def test_urgent_request_does_not_wait_for_less_urgent_sessions():
