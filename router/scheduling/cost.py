@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from kvferry.router.estimates.fits import MIN_CLEAR_RATIO
 from kvferry.router.fleet.records import Record
+from kvferry.router.scheduling.flight import MOVE_SECONDS
 from kvferry.router.scheduling.forecast import MAX_BUSY_SHARE, MAX_HIT_WEIGHT, Forecast, Outlook, Prediction, PrefillPlan
 from kvferry.router.scheduling.terms import Terms
 
@@ -91,7 +92,9 @@ class Pricing:
         self._prefill_hit = forecast.get_hit_ratio(self._holder)
         self._decode_holder = max(decodes, key=forecast.get_hit_ratio)
         self._decode_hit = forecast.get_hit_ratio(self._decode_holder)
-        self._exposure_price = forecast.response.stall_price * forecast.profile.stall_seconds.value
+        # A response among prefills could later move away, so that costs no more than the longest pause of a move.
+        max_price = MOVE_SECONDS / measure_exposure(1.0, 0, load)
+        self._exposure_price = min(forecast.response.stall_price * forecast.profile.stall_seconds.value, max_price)
         self._exposure_price *= min(1.0, _count_arrivals(forecast, load)) * load.crowding
         # With fixed roles, an objective already bars the stalls that matter, and decode instances should use their slack.
         self._stall_weight = 0.0 if has_objective and not load.is_pooled else STALL_WEIGHT
