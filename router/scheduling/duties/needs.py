@@ -91,6 +91,8 @@ class Needs:
         sample = Split(seconds=seconds)
         if self._num_requests is not None:
             sample.requests = max(0, profile.num_requests - self._num_requests) / seconds
+        # Requests can end before a new pool's first sample. They give no rate, but show that it is in use.
+        has_new_requests = profile.num_requests > (self._num_requests or 0)
         self._num_requests = profile.num_requests
         running_streams = 0.0  # Without the requests that queue inside an engine, whose number has no bound.
         earlier = self._totals
@@ -109,7 +111,7 @@ class Needs:
         served = replace(sample, streams=running_streams)
         self.recent.add(served, RECENT_SECONDS)
         self.typical.add(served, _TYPICAL_SECONDS)
-        is_used = sample.requests or sample.streams or any(each.load for each in records)
+        is_used = has_new_requests or sample.streams or any(each.load for each in records)
         self.idle_seconds = 0.0 if is_used else self.idle_seconds + seconds
         # Short responses end first, so at first decode seems to need too little.
         self.is_known = len(profile.output_steps) >= NUM_SETTLING_SAMPLES

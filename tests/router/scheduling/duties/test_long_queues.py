@@ -109,3 +109,12 @@ def test_refused_prompt_leaves_the_needs_as_they_were(streams):
     needs = scheduler.pools.pools[0].needs
     assert needs.load.prefill + needs.load.decode < 0.1
     assert profile.stall_seconds.value == pytest.approx(stall_seconds)
+
+
+@pytest.mark.parametrize("has_served", [True, False])
+def test_request_that_ends_before_a_new_pools_first_sample_counts_as_use(has_served):
+    scheduler = create_pool([Role.BOTH])
+    if has_served:
+        scheduler.adopt(TURN, "i0", "i0", 0.0).finish(0.2, 10)
+    scheduler.pools.update(0.5)
+    assert (scheduler.pools.pools[0].needs.idle_seconds == 0) == has_served
