@@ -22,8 +22,10 @@
         {{- end }}
         {{- if include "kvferry.scalesToZero" .Values }}
         {{- $role := include "kvferry.roles" .Values | fromJsonArray | last }}
-        - {{ printf "--scale-to-zero=%s" (.Values.model.servedName | default .Values.model.name) | quote }}
-        - --engine={{ ((index .Values $role).engine).kind | default .Values.engine.kind }}
+        {{- $engine := mergeOverwrite (deepCopy .Values.engine) (get .Values $role | default dict | dig "engine" dict | deepCopy) }}
+        {{- $name := include "kvferry.flag" (list $engine.args "--served-model-name") | default .Values.model.servedName }}
+        - {{ printf "--scale-to-zero=%s" ($name | default .Values.model.name) | quote }}
+        - --engine={{ $engine.kind }}
         {{- end }}
         {{- include "kvferry.args" (concat $memory.args ($router.args | default list)) | indent 8 }}
       env:

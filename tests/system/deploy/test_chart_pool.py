@@ -71,6 +71,12 @@ def test_routers_are_told_which_model_may_scale_to_zero(kind):
     assert {"--scale-to-zero=m", f"--engine={kind}"} < set(get_container(objects, "router", "router")["args"])
 
 
+def test_model_scales_to_zero_under_the_name_that_the_engines_arguments_give_it():
+    both = {"autoscaling": {"enabled": True, "minReplicas": 0}, "engine": {"args": ["--served-model-name", "chat"]}}
+    objects = render(MONITORING | POOL | {"model": {"name": "org/m"}, "both": both})
+    assert "--scale-to-zero=chat" in get_container(objects, "router", "router")["args"]
+
+
 def test_sglang_pool_has_plain_servers_with_a_store_and_no_staging_memory():
     objects = render(POOL | {"both": {"engine": {"kind": "sglang", "tensorParallelSize": 4}}, "sidecar": {"storeBytes": "8Gi"}})
     arguments = get_container(objects, "both", "engine")["args"]
