@@ -2,4 +2,5 @@
 PACKAGES.test-slow += nginx
 PACKAGES.test-vllm += nginx
 PACKAGES.bench-pool += nginx
+PACKAGES.bench-sessions += nginx
 PACKAGES.system-packages += nginx
