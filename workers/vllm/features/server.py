@@ -226,7 +226,7 @@ STEP_TIMES = Feature(
 
 BARE_PREFILLS = Feature(
     OptionalFeature.BARE_PREFILLS,
-    without="vLLM detokenizes the [prefill response](../design/placement.md#the-prefill-request) that the router discards.",
+    without="vLLM detokenizes the [prefill response](../design/dispatch.md#the-prefill-request) that the router discards.",
     requires=_REQUIRES,
     needs=declare_needs(
         "to skip a prefill's output",
