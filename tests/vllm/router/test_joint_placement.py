@@ -81,7 +81,8 @@ async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(
     assert profile.prefill.num_samples >= 4
     assert profile.kv_bytes_per_token.value == pytest.approx(3 * 2 * 2 * 32 * 4 * 224 / 200)  # 200 tokens take 7 blocks of 32.
 
-    prompts = make_prompts("local", 6, length=700)
+    # The directory knows where a stored prefix ends, so the output must not fill another block.
+    prompts = make_prompts("local", 6, length=674)
     sender.backlog.prefills.busy_until += 1e4
     async with decode.counts(received=0, lost=0):
         await check(prompts)
@@ -89,7 +90,7 @@ async def test_router_chooses_between_handoff_local_prefill_fetch_and_recompute(
 
     async def is_stored():
         demands = [await cluster.router.backend.vllm.prefixes.refine(Demand("tiny"), {"prompt": each}, {}) for each in prompts]
-        return all(each.stored_ratios == pytest.approx({receiver.instance.name: 672 / 700}) for each in demands)
+        return all(each.stored_ratios == pytest.approx({receiver.instance.name: 672 / 674}) for each in demands)
 
     await eventually(is_stored, "the router sees the decode instance's store", 60)
     demand = await cluster.router.backend.vllm.prefixes.refine(Demand("tiny"), {"prompt": prompts[0]}, {})
