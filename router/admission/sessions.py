@@ -33,10 +33,7 @@ class Sessions:
         self._turns = WeakKeyDictionary[Profile, Turns]()
 
     def note_arrival(self, demand: Demand, now: float) -> None:
-        """Note whether a session has *returned*, which means sooner than an instance could recompute its whole cache.
-
-        Keeping the cache for slower sessions would serve fewer turns than recomputing them all.
-        """
+        """Note whether a session has *returned*, which means soon enough that its room is worth keeping."""
         if record := self._find_instance(demand):
             num_prompts = record.backlog.kv.max_cached_tokens / self._count_tokens(demand, record)
             seconds_each = self.predict_cold_seconds(demand) * record.backlog.speed.get_slowdown(now)

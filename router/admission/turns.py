@@ -44,10 +44,14 @@ class Turns:
             self.return_share.add(self._num_returned_tokens, turn.num_tokens)
             self._num_returned_tokens = 0.0
 
-    def add_arrival(self, prefixes: Prefixes, max_pause: float, now: float) -> None:
-        """Count a request as a return if it continues a turn that has ended less than ``max_pause`` seconds ago."""
+    def add_arrival(self, prefixes: Prefixes, refill_seconds: float, now: float) -> None:
+        """Count a request as a return if it continues a turn after a short pause.
+
+        Room is kept for several mean pauses, also for the sessions that have ended. If an instance can recompute its whole cache
+        in that time, which takes ``refill_seconds``, keeping the room serves fewer turns than using it for other responses.
+        """
         earlier = self._pop_earlier(prefixes)
-        if earlier is None or now - earlier.ended_at >= max_pause:
+        if earlier is None or _SPREAD * (now - earlier.ended_at) >= refill_seconds:
             return
         weight = earlier.num_tokens
         self._period.add(weight * (now - earlier.started_at), weight)

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.turns import Turn, Turns
 from kvferry.router.estimates.slowdown import Speed
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
@@ -133,6 +134,16 @@ def test_sessions_that_have_ended_are_not_protected():
     instance.end_sessions(num_left=2)
     instance.run(4 * TICK_SECONDS)
     assert instance.send() in instance.controller.running
+
+
+@pytest.mark.parametrize(("pause", "return_share"), [(5.0, 1.0), (15.0, 0.0)])
+def test_room_is_kept_only_if_waiting_several_pauses_costs_less_than_recomputing_the_cache(pause, return_share):
+    turns = Turns()
+    for number in range(100):
+        prefixes = [(number, 1.0)]
+        turns.add_end(prefixes, Turn(number, number, SESSION_TOKENS, was_cold=True))
+        turns.add_arrival(prefixes, refill_seconds=30.0, now=number + pause)
+    assert turns.return_share.value == pytest.approx(return_share, abs=0.05)
 
 
 def test_short_prompt_passes_a_deferred_one():
