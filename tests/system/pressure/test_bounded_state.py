@@ -67,7 +67,12 @@ def measure(roots):
 
 
 async def measure_on_loop(roots):
-    return measure(roots)
+    """Return the smallest of a few measurements, so that work in progress does not count."""
+    sizes = measure(roots)
+    for _ in range(2):
+        await asyncio.sleep(0.05)
+        sizes &= measure(roots)
+    return sizes
 
 
 @contextmanager
@@ -153,6 +158,7 @@ def test_sidecar_memory_stops_growing_once_its_bounded_histories_are_full(start_
         "kvstore.daemon.pools.lookups.Misses": partial(Misses, 8),
         "kvstore.pool.deadlines._SPARE_ITEMS": 2,
         "kvstore.pool.journal._MAX_EVENTS": 8,
+        "kvstore.pool.prediction._MAX_PENDING_EVENTS": 2,
         "kvstore.pool.prediction._MAX_SAMPLED": 1,
         "transfer.exchange.names._MAX_NAMES": 8,
         "transfer.grants.table._DEADLINE_SLACK": 2,
