@@ -22,6 +22,9 @@ from kvferry.proto.codec.rpc import STREAM_SECONDS, Rpc
 Q = TypeVar("Q")
 A = TypeVar("A")
 
+# If a server's refusal overtakes the first write, gRPC can report the failed write instead, as an internal error.
+_REFUSALS = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.INTERNAL)
+
 
 class CallStream(Generic[Q, A]):
     """The client of ``method``, which answers each message of its stream in turn. Closing ``channel`` ends it."""
@@ -54,14 +57,15 @@ class CallStream(Generic[Q, A]):
 
     async def _exchange(self, message: bytes) -> A | None:
         wire = self._method.response
+        is_new = self._stream is None or self._stream.done()
         try:
-            if self._stream is None or self._stream.done():
+            if is_new:
                 self._stream = self._channel.stream_stream(self._method.path)(timeout=STREAM_SECONDS)
             await self._stream.write(message)
             raw = await self._stream.read()
             return wire.read(wire.message.FromString(raw)) if isinstance(raw, bytes) else None
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            if await self._stream.code() is grpc.StatusCode.UNIMPLEMENTED:  # The server runs an earlier release, for now.
+            if is_new and await self._stream.code() in _REFUSALS:  # The server runs an earlier release, for now.
                 self._refused_until = asyncio.get_running_loop().time() + STREAM_SECONDS
         except (grpc.aio.BaseError, DecodeError, ValueError):
             return None

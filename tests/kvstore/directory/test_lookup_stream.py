@@ -43,9 +43,11 @@ async def serve(folder, methods=(api.LOCATE, api.LOCATE_IN_TURN)):
     rig.server = await rpc.new_server([list(map(create_handler, methods))], rig.refusals.append)
     rig.client = GrpcDirectory(rpc.bind(rig.server, f"unix:{folder}/d.sock"), 60, keeps_stream=True)
     await rig.server.start()
-    yield rig
-    await rig.client.close()
-    await rig.server.stop(None)
+    try:
+        yield rig
+    finally:
+        await rig.client.close()
+        await rig.server.stop(None)
 
 
 async def test_lookups_share_one_stream_and_errors_keep_their_type(tmp_path):
