@@ -16,6 +16,8 @@ _TOKENS_PER_SECOND = 300
 _SLACK_SECONDS = 0.3
 _MAX_MEAN_RATIO = 1.15
 _MAX_STARVED_SECONDS = 2.0
+# A sender with several receivers has a queue of its own, in which a part may wait again after its receiver has requested it.
+_SENDER_GRACE_SECONDS = 1.0
 _SLOW_SHARE = 0.1
 _BURST = 8
 _WARM_UP_SECONDS = 0.3
@@ -146,9 +148,11 @@ class FullLink:
         first, second, *_ = sorted(numbers, key=self._ready_at.get)
         if self._ready_at[second] - self._ready_at[first] < 0.04:  # The ranks may have seen them in the other order.
             return
+        num_receivers = len({receiver for _, receiver in self._plan.pairs})
+        max_seconds = _MAX_STARVED_SECONDS + (_SENDER_GRACE_SECONDS if num_receivers > 1 else 0.0)
         previous = self._ready_at[first]
         for time in self._deliveries[first, 0]:
-            if time - previous > _MAX_STARVED_SECONDS:
+            if time - previous > max_seconds:
                 Violation(f"the oldest hand-off starves for {time - previous:.2f} s")
             previous = time
 
