@@ -29,7 +29,6 @@ FLAGS = "--max-model-len=4096 --max-num-batched-tokens=2048"
 PACE = {"step_seconds": 0.06, "token_seconds": 0.001}  # An image then takes a second.
 NUM_CLIENTS = 8
 NUM_BATCHES = 4
-CAPTION_TOKENS = 32
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -60,14 +59,17 @@ async def caption(http, text, url=None, max_tokens=8, **part):
     return await http.post("/v1/chat/completions", json=body)
 
 
-async def test_captions_of_new_linked_images_take_as_long_as_behind_a_balancer(pool, gallery):
-    rng = Random(0)
+@pytest.mark.parametrize(("sizes", "max_tokens"), [((NUM_CLIENTS,), 32), ((1, NUM_CLIENTS), 4)], ids=["together", "after one"])
+async def test_captions_of_new_linked_images_take_as_long_as_behind_a_balancer(pool, gallery, sizes, max_tokens):
+    """After a single request, only one instance has the instruction. It must not draw the requests for all other images."""
+    rng = Random(max_tokens)
 
     async def send_batch(http):
         instruction = write_words(rng, 120)  # It has most of the bytes of a request, but a tenth of its tokens.
-        urls = [f"{gallery}/{rng.getrandbits(32)}.png" for _ in range(NUM_CLIENTS)]
-        responses = await asyncio.gather(*(caption(http, instruction, url, max_tokens=CAPTION_TOKENS) for url in urls))
-        assert {each.status_code for each in responses} == {200}
+        for size in sizes:
+            urls = [f"{gallery}/{rng.getrandbits(32)}.png" for _ in range(size)]
+            responses = await asyncio.gather(*(caption(http, instruction, url, max_tokens=max_tokens) for url in urls))
+            assert {each.status_code for each in responses} == {200}
 
     async def measure(name, front):
         async with front as http:
