@@ -53,13 +53,13 @@ async def run_as_task(work: Awaitable[T], seconds: float | None = None) -> async
 
 
 def ignore_outcome(done: asyncio.Future[Any]) -> None:
-    """As a done callback, keep asyncio from logging an error as never retrieved. Whoever awaits ``done`` still gets it."""
+    """As a done callback, keep asyncio from logging an error as never retrieved. Awaiting ``done`` still raises it."""
     if not done.cancelled():
         done.exception()
 
 
 async def wait_until(condition: Callable[[], object], changed: asyncio.Event) -> None:
-    """Wait until ``condition`` holds. Whoever may make it hold sets ``changed``, which this clears."""
+    """Wait until ``condition`` holds. Code that affects it must set ``changed``, which this clears."""
     while not condition():
         changed.clear()
         await changed.wait()
