@@ -6,6 +6,7 @@ the prefill instance's cache is block-major, and the decode instance's is layer-
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 from unittest.mock import patch
@@ -68,6 +69,21 @@ async def pair(tmp_path_factory, model):
             await asyncio.gather(*(engine.kill() for engine in engines))
 
 
+@pytest_asyncio.fixture(loop_scope="module", autouse=True)
+async def _await_handoffs(pair, request):
+    """Wait until a hand-off succeeds. A sidecar drops an engine that an earlier test froze for long, and it must attach again."""
+    seeds = (f"{request.node.name} {number}" for number in itertools.count())
+
+    async def hands_off():
+        [prompt] = make_prompts(next(seeds), 1, LENGTH)
+        start = len(pair.decode.log.read_text())
+        await pair.ask(prompt, 1)
+        log = pair.decode.log.read_text()[start:]
+        return "load ended" in log and "load failed" not in log
+
+    await eventually(hands_off, "a hand-off succeeds", 60)
+
+
 async def generate(engine, prompts, params=None, name=""):
     answers = await asyncio.gather(*(engine.ask(prompt, NUM_OUTPUT_TOKENS, params, name) for prompt in prompts))
     return [answer.tokens and list(answer.tokens) for answer in answers]
@@ -76,8 +92,8 @@ async def generate(engine, prompts, params=None, name=""):
 @contextlib.asynccontextmanager
 async def frozen_load(pair, seed):
     """Yield a prompt and its request, whose read is posted to a stopped source. Then let the source write the blocks."""
-    contact, prompt = make_prompts(seed, 2, LENGTH)
-    await pair.ask(contact, 1)  # The next read is not that of the test pattern.
+    # The pair has handed off before, so the next read is not that of the test pattern.
+    [prompt] = make_prompts(seed, 1, LENGTH)
     await eventually(pair.all_free, "all blocks are free", 30)
     pair.decode.forget()
     params = await pair.compute(prompt)
