@@ -132,7 +132,8 @@ async def test_vllm_requests_avoid_a_degraded_sender_but_are_served_if_all_links
         await fleet.until(lambda body: body["whole"])
         instances = [each.instance for each in router.cluster.registry.records.values()]
         names = [each.label for each in sorted(instances, key=lambda each: not each.role.prefills)]
-        router.admin.links.on_health(LinkHealth(senders={names[0]: 0.2}))
+        # Health is a cost. The router also times these servers, and a stall of the test makes one look many times slower.
+        router.admin.links.on_health(LinkHealth(senders={names[0]: 1e-6}))
         for _ in range(4):
             (await fleet.ask()).raise_for_status()
         assert [sum("kv_transfer_params" in each.body for each in server.asked) for server in fleet.prefill] == [0, 4]
