@@ -25,6 +25,7 @@ from kvferry.errors import (
 )
 
 __all__ = [
+    "AbortedError",
     "EngineError",
     "HungError",
     "LagError",
@@ -100,6 +101,10 @@ class BadPrefixError(PeerUnavailableError):
     """A healthy engine has found NaNs in a request's cached prefix. It computes the prefix again for a retry."""
 
 
+class AbortedError(PeerUnavailableError):
+    """An engine has aborted a request, as it does on a client's or an operator's call. That is no fault of the instance."""
+
+
 class PausedError(PeerUnavailableError):
     """An engine is paused or asleep. That is no failure, so the request waits for an instance that runs."""
 
@@ -131,7 +136,7 @@ def may_be_lag(error: KvferryError) -> bool:
 
 def find_scope(error: KvferryError) -> Scope:
     """Return the narrowest scope that explains a failed attempt."""
-    if isinstance(error, RouterError | LagError | RefusedError | BadPrefixError | PausedError):
+    if isinstance(error, RouterError | LagError | RefusedError | BadPrefixError | AbortedError | PausedError):
         return Scope.REQUEST
     if isinstance(error, UnexplainedError):
         return Scope.UNDECIDED
@@ -145,7 +150,7 @@ def find_scope(error: KvferryError) -> Scope:
 def apply_health(error: PeerUnavailableError, *, is_healthy: bool | None) -> PeerUnavailableError:
     """Reclassify an instance's failure by a health check that followed it. None means that the check timed out."""
     # The instance has just responded, so a slow check only shows that it is busy.
-    if isinstance(error, EngineError | BadPrefixError):
+    if isinstance(error, EngineError | BadPrefixError | AbortedError):
         return recast(error, PeerUnavailableError) if is_healthy is False else error
     return recast(error, UnexplainedError) if is_healthy and not isinstance(error, StoppingError) else error
 

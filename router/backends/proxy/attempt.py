@@ -34,7 +34,15 @@ from kvferry.router.backends.proxy.resume.movable import Movable
 from kvferry.router.backends.proxy.resume.trail import parse_versions
 from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.backends.proxy.stream_errors import ServerError, read_server_error
-from kvferry.router.fleet.blame import EngineError, EngineTimeoutError, PausedError, RefusedError, RolloutError, StoppingError
+from kvferry.router.fleet.blame import (
+    AbortedError,
+    EngineError,
+    EngineTimeoutError,
+    PausedError,
+    RefusedError,
+    RolloutError,
+    StoppingError,
+)
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads import sse
 from kvferry.router.payloads.bodies import find_message, has_final_event, is_json, is_set
@@ -115,7 +123,7 @@ class ProxyAttempt(ABC, Generic[M]):
         refusal = self._refusals.get(instance.name)
         if is_unsent(error) or isinstance(error, StoppingError):
             self._run.suspicion.excuse(instance.name)
-        elif refusal or isinstance(error, EngineError):
+        elif refusal or isinstance(error, EngineError | AbortedError):
             self._run.suspicion.note_error_response(instance.name)
         if error.where.stage is Stage.HANDOFF:
             return await monitor.diagnose_handoff(error, self._pair, [*self._monitors.values()])
@@ -216,8 +224,8 @@ class ProxyAttempt(ABC, Generic[M]):
         """Return whether a successful response that is not a stream may be the result of an abort."""
         return False
 
-    def _build_abort_error(self) -> PeerUnavailableError:
-        return PeerUnavailableError("the instance aborted the request", where=Where(peer=self._decode))
+    def _build_abort_error(self) -> AbortedError:
+        return AbortedError("the instance aborted the request", where=Where(peer=self._decode))
 
     def _stop_recording(self) -> None:
         """Go on without a trail, which the instance has ignored. If it was to resume a request, it has started over."""

@@ -4,6 +4,7 @@ import pytest
 
 from kvferry.errors import DeadlineExceededError, InternalError, InvalidRequestError, PeerUnavailableError, Stage, Where
 from kvferry.router.fleet.blame import (
+    AbortedError,
     EngineError,
     Ledger,
     RolloutError,
@@ -34,6 +35,9 @@ HANDOFF = Where(stage=Stage.HANDOFF)
         (apply_health(EngineError(""), is_healthy=False), Scope.INSTANCE),
         (apply_health(PeerUnavailableError(""), is_healthy=True), Scope.UNDECIDED),
         (apply_health(PeerUnavailableError(""), is_healthy=None), Scope.INSTANCE),
+        (apply_health(AbortedError(""), is_healthy=True), Scope.REQUEST),
+        (apply_health(AbortedError(""), is_healthy=None), Scope.REQUEST),
+        (apply_health(AbortedError(""), is_healthy=False), Scope.INSTANCE),
         (apply_health(StoppingError(""), is_healthy=True), Scope.INSTANCE),
     ],
 )

@@ -73,6 +73,7 @@ def test_rollout_invariants_hold_while_a_trainer_updates_the_fleet(first, num_se
         pytest.param(991680, id="a pause ends during the health check that sees it"),
         pytest.param(992398, id="an SGLang canary's receiver fails while its sender waits"),
         pytest.param(890638, id="a router stops as soon as its last request has ended"),
+        pytest.param(539578688, id="an abort reaches the target of a move off a hung instance"),
     ],
 )
 def test_rollout_invariants_hold_in_rarely_generated_scenarios(seed):
