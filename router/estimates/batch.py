@@ -117,6 +117,13 @@ class Batch:
         self.max_size = report.max_size
         self.num_slots = min(report.max_size, self._measured_size)
 
+    def adopt_limit(self, peer: Batch) -> None:
+        """Assume the limit of an equal instance if none is known here. It fades like a measured one."""
+        if self.num_slots == math.inf:
+            self._measured_size = peer.num_slots
+            self._growth = 1
+            self.num_slots = peer.num_slots
+
     def note_served(self, dispatched_at: float, served_at: float) -> None:
         """Report that the instance has produced output for a request."""
         self.served_until = max(self.served_until, dispatched_at)

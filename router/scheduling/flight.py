@@ -49,6 +49,7 @@ class Flight:
         queued_seconds: By how much its prefill lengthens its instance's queue.
         recall: Its owner may set this to a function that restarts the request on an instance, and returns whether it did.
         attempt_id: Its owner may set this to the ID by which the engine reports that the request waits.
+        decode_sent_at: Its owner may set this to the time at which it sent the decode request of a hand-off.
         stalled_origin: The instance from which the request was recalled, if that stood still. The request may be the cause.
         is_complete: It has finished with its whole response.
     """
@@ -70,6 +71,7 @@ class Flight:
         self.lag = 0.0
         self.recall: Callable[[Record], bool] | None = None
         self.attempt_id = ""
+        self.decode_sent_at: float | None = None
         self.stalled_origin: Record | None = None
         self.is_complete = False
         self.demand = forecast.demand

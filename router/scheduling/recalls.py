@@ -53,6 +53,8 @@ class Recalls:
             if not flight.is_prefilled and source.instance.name in flight.demand.find_evictions():
                 flight.revise_prefill(self._create_forecast(flight, now))
         idle = [each for each in members if _is_idle(each, now)] if waiting else []
+        for member in idle:  # Without a limit, it would seem to start the whole queue at once.
+            member.batch.adopt_limit(source.batch)
         spare = []
         is_blocked = source.batch.num_running >= source.batch.num_slots or source.batch.predict_delay(now)
         if waiting and may_stall and is_blocked:
@@ -154,6 +156,8 @@ def surely_waits(flight: Flight) -> bool:
 
 def _estimate_queued_at(flight: Flight) -> float:
     """Return when a request took its place in its host's queue. A decode request is usually sent when its prefill starts."""
+    if flight.is_prefilled and flight.decode_sent_at is not None:
+        return flight.decode_sent_at
     queued_at = flight.times[Progress.DISPATCHED]
     if flight.is_prefilled:
         queued_at = max(queued_at, flight.times[Progress.PREFILL_DONE] - flight.prediction.plan.compute)

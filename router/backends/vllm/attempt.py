@@ -112,6 +112,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             await self._fetch_moving_kv(move)
         if not self._prefill_progress.is_awaited:
             self._start_decode_clock()
+        if flight := self._feedback.flight:
+            flight.decode_sent_at = self._backend.clock.now()
         try:
             return await self._relay_decode(self._build_decode_body())
         except EngineCrashedError as crash:

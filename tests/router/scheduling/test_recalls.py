@@ -1,5 +1,6 @@
 """Which requests a router takes back from an engine's queue."""
 
+import math
 from functools import partial
 from random import Random
 
@@ -211,6 +212,30 @@ def test_running_prompt_is_not_mistaken_for_an_earlier_handoff_whose_kv_has_just
     handoff.prefill_done(3.9)
     pool.report(4.0, 1)
     assert not pool.recalled
+
+
+def test_running_request_is_not_mistaken_for_an_earlier_handoff_whose_decode_request_followed_it():
+    pool = Pool(num_instances=3)
+    handoff = pool.send("i1", "i0", prompt_tokens=100_000, streams=False)
+    handoff.recall = None
+    pool.send(streams=False)
+    handoff.decode_sent_at = 0.05
+    handoff.prefill_done(0.1)  # That is much sooner than predicted, so its start seems to precede the other request.
+    pool.report(4.0, 1)
+    assert not pool.recalled
+
+
+def test_idle_instance_whose_batch_size_is_unknown_gets_as_much_of_a_queue_as_if_it_were_known():
+    num_recalled = []
+    for target_size in 1, math.inf:
+        pool = Pool()
+        pool.scheduler.report_batch("i1", BatchReport(0, target_size), 0.0)
+        pool.send().first_token(0.1)
+        for _ in range(32):
+            pool.send()
+        pool.report(4.0, 32, max_size=math.inf)
+        num_recalled.append(len(pool.recalled))
+    assert 0 < num_recalled[0] == num_recalled[1] < 32
 
 
 def test_named_request_is_recalled_although_a_later_handoff_could_explain_the_queue():

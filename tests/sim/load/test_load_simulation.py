@@ -95,6 +95,10 @@ def test_recall_discards_no_response_that_several_routers_sent_at_once():
     assert "VIOLATION" not in simulate("--seed=931303")
 
 
+def test_recall_discards_no_response_that_has_overtaken_a_handoff():
+    assert "VIOLATION" not in simulate("--seed=769726858")
+
+
 @pytest.mark.parametrize("seed", [1011152, 1011184])
 def test_recall_discards_no_prefill_that_unknown_requests_wait_behind(seed):
     assert "VIOLATION" not in simulate(f"--seed={seed}")
