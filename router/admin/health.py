@@ -181,6 +181,8 @@ class HealthTracker:
                 yield name, Health(last.record, "draining" if node.draining else "no_engine", cause)
             elif last.state == "draining" or name in self.drained:
                 self._events.add("instance", "info", name, f"{name} has drained and left", subject=name, state="drained")
+            elif last.record.is_leaving:
+                self._events.add("instance", "info", name, f"{name} has shut down and left", subject=name, state="drained")
             elif last.state == "gone":
                 is_replaced = last.record.instance.name in registry.records  # Another sidecar announces the same URL.
                 if now - last.gone_at < _GONE_SECONDS and not is_replaced:

@@ -78,6 +78,7 @@ class Record:
         keeps_kv: False while its prefill responses name no KV to hand off.
         is_isolated: It has a duty but can take part in no hand-off, so it serves whole requests.
         cache: The prompts that it probably caches, if it computes prompts and the size of its cache is known.
+        is_leaving: Its last response to a health check announced its shutdown.
     """
 
     instance: Instance
@@ -99,6 +100,7 @@ class Record:
     keeps_kv: bool = True
     is_isolated: bool = False
     cache: CacheReplay = field(default_factory=CacheReplay)
+    is_leaving: bool = False
 
     @property
     def cache_fill(self) -> float:

@@ -277,6 +277,8 @@ class ProxyMonitor:
         if features != self.features:
             self.features = features
             self._update(can_resume=Feature.RESUME in features, can_prove=Feature.PROOF in features)
+        if record := self._registry.records.get(self.client.name):
+            record.is_leaving = self.is_leaving
 
     def _note_weights(self, name: str) -> None:
         self.weight_name = name
