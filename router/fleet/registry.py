@@ -371,7 +371,9 @@ class Registry:
         """Return whether only KV stores and engines without a URL are registered, so another router carries the traffic."""
         if self.records:
             return False
-        roles = {node.worker.role for node in self._nodes if node.worker}
+        # A sidecar's pools enter and leave the directory separately, and only the primary one shows whether it has an engine.
+        complete = [node for node in self._nodes if not node.sidecar or node.sidecar in self._newest]
+        roles = {node.worker.role for node in complete if node.worker}
         return roles == {Role.STORE} or any(node.engine and not node.engine.url for node in self._nodes)
 
     def find_starting_nodes(self) -> list[NodeInfo]:

@@ -186,6 +186,16 @@ def test_rediscovered_instance_is_ready_at_once_only_if_it_was_missing_briefly(b
     assert bool(fleet.usable()) is survives
 
 
+def test_store_that_is_listed_before_its_sidecar_does_not_make_the_router_a_mere_directory():
+    primary = replace(P, worker=None)
+    store = replace(node("p.store0"), worker=replace(P.worker, role=Role.STORE), sidecar="p")
+    registry = Registry()
+    registry.set_nodes([store])
+    assert not readiness(registry, None)["directory_only"]
+    registry.set_nodes([primary, store])
+    assert readiness(registry, None)["directory_only"]
+
+
 def test_a_draining_node_gets_no_requests_or_probes():
     fleet = Fleet(P, D, node("d2"))
     fleet.registry.records["d@1"].load = 1
