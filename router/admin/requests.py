@@ -259,7 +259,8 @@ def _summarize(request: FinishedRequest | _SharedRequest) -> pb.RequestRecord:
 def _describe_with_routing(request: FinishedRequest) -> pb.RequestRecord:
     record = _describe(request)
     timeline = request.timeline
-    record.routing.reason = timeline.explain_choice() or "The request ended before it was routed."
+    choice = timeline.explain_choice() or "The request ended before it was routed."
+    record.routing.reason = " ".join([*timeline.explain_recalls(), choice])
     if reason := request.aggregation_reason:
         record.routing.reason += f" There was no hand-off, because {_AGGREGATION_REASONS.get(reason, reason)}."
     record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)

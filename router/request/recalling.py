@@ -63,7 +63,10 @@ class Recaller:
             return None
         avoided = self._failures.find_avoided(flight.demand)
         recalled = self._scheduler.place_recalled(flight, avoided, target, self._now(), self._rng)
-        if recalled and recalled.has_left_standstill:
+        if recalled is None:
+            return None
+        self._timeline.note_recall(flight, self._now())
+        if recalled.has_left_standstill:
             self._suspicion.note_standstill(flight.host.instance.name)
         return recalled
 

@@ -63,6 +63,7 @@ class Timeline(msgspec.Struct):
     _reason: str = ""
     _tokenizing: list[Span] = msgspec.field(default_factory=list)
     lacks_fastokens: bool = False
+    _recalls: tuple[tuple[str, float], ...] = ()  # The instances that the request was recalled from, and its seconds there.
 
     def begin(self, name: str, now: float) -> Span:
         self.spans.append(span := Span(name, now))
@@ -113,6 +114,15 @@ class Timeline(msgspec.Struct):
                 hit = hits.get(record.instance.name, 0.0)
                 cost = load - weight * hit * (hit >= MIN_HIT_RATIO)
                 self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
+
+    def note_recall(self, flight: Flight, now: float) -> None:
+        """Record that the request leaves the queue in which ``flight`` waits."""
+        seconds = now - flight.times[Progress.DISPATCHED]
+        self._recalls += ((flight.host.instance.label, seconds),)
+
+    def explain_recalls(self) -> list[str]:
+        """Return one sentence for each recall."""
+        return [f"The request was recalled from the queue of {label} after {seconds:.1f} s." for label, seconds in self._recalls]
 
     def list_options(self) -> list[Option]:
         """Return the scheduler's latency predictions for the prefill/decode pair that it chose and for the next best ones."""

@@ -61,3 +61,13 @@ async def test_waiting_request_is_aborted_and_served_by_the_idle_instance(monkey
         metrics = await router.metrics()
         assert "kvferry_recalls_total 1" in metrics
         assert "kvferry_request_retries_total{" not in metrics
+
+        async def list_requests():
+            return (await router.http.post("/admin/api/ListRequests", json={})).json().get("requests")
+
+        await eventually(list_requests, "the request is recorded")
+        [request] = await list_requests()
+        explained = (await router.http.post("/admin/api/ExplainRequest", json={"requestId": request["id"]})).json()
+        assert explained["request"]["routing"]["reason"].startswith(
+            f"The request was recalled from the queue of {seen[path][0]} "
+        )
