@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -137,11 +137,16 @@ class Controller:
             return None
         return Rejection(entry, Cause.BYTES, self._predict_wait(excess))
 
-    def admit_next(self, now: float) -> Entry | None:
-        """Move one request from ``waiting`` to ``running`` if there is capacity for it."""
+    def admit_next(self, now: float, on_deferred: Callable[[], None] = lambda: None) -> Entry | None:
+        """Move one request from ``waiting`` to ``running`` if there is capacity for it.
+
+        If that request has lost its prefix, this defers it instead and calls ``on_deferred``, which should arrange another call.
+        A whole queue can lose its prefixes, and deferring it in one call would block the event loop.
+        """
         entry = self._pick_next(now)
-        while entry and self._defer_if_evicted(entry, now):
-            entry = self._pick_next(now)
+        if entry and self._defer_if_evicted(entry, now):
+            on_deferred()
+            return None
         if entry:
             self._start(entry, now)
         return entry
@@ -250,9 +255,10 @@ class Controller:
         shares.expire(now)
         num_slots = self._count_slots(first)
         blocked: set[Headroom] = set()
+        thrashing_costs: dict[str, int] = {}
         for entry in _prefer_within_share(heads, shares, num_slots):
             headroom = self._find_headroom(entry, num_slots, now, is_passing=bool(blocked))
-            if headroom in blocked or (now < entry.due and self._sessions.would_thrash(entry.demand, now)):
+            if headroom in blocked or (now < entry.due and self._would_thrash(entry, thrashing_costs, now)):
                 continue
             if not self._capacity.must_wait(entry.demand, headroom, now):
                 return entry
@@ -260,6 +266,19 @@ class Controller:
                 break
             blocked.add(headroom)
         return None
+
+    def _would_thrash(self, entry: Entry, thrashing_costs: dict[str, int], now: float) -> bool:
+        """Return whether no cache has room for a request. ``thrashing_costs`` keeps each model's lowest cost that has had none.
+
+        A request that computes at least as much is not checked, because each check visits all instances.
+        """
+        model = entry.demand.model
+        if entry.cost >= thrashing_costs.get(model, math.inf):
+            return True
+        if not self._sessions.would_thrash(entry.demand, now):
+            return False
+        thrashing_costs[model] = entry.cost
+        return True
 
     def _find_headroom(self, entry: Entry, num_slots: float, now: float, *, is_passing: bool) -> Headroom:
         """Return the room that a request must leave. It may take the room that an earlier one leaves only within its share."""

@@ -84,10 +84,10 @@ class Waiters:
         self._set_timer(max(_POLL_SECONDS, min(seconds, _MAX_POLL_SECONDS)))
         if self._unplaced is not None:  # Its slot would be given away twice.
             return
-        if entry := self._controller.admit_next(self._now()):
+        if entry := self._controller.admit_next(self._now(), on_deferred=self.wake):
             self._unplaced = entry
             self._on_decided.pop(entry)(None)
-        elif self._on_upcoming:
+        elif self._on_upcoming and not self._is_poll_due:  # Otherwise the next requests may yet be deferred.
             for each in self._controller.list_upcoming():
                 if notify := self._on_upcoming.pop(each, None):
                     notify()

@@ -1,11 +1,14 @@
 """Cached sessions go on before cold requests start, and none of those starves."""
 
 from random import Random
+from unittest import mock
 
 import pytest
 
 from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.sessions import Sessions
 from kvferry.router.admission.turns import Turn, Turns
+from kvferry.router.admission.waiters import Waiters
 from kvferry.router.estimates.slowdown import Speed
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
@@ -216,6 +219,34 @@ def test_turn_that_is_evicted_in_the_queue_is_deferred_and_then_served(has_store
     assert cached in instance.controller.waiting
     instance.run(4 * 2 * instance.predict_seconds(instance.send()) + 2 * TICK_SECONDS)
     assert cached in instance.started_at
+
+
+def test_queue_that_has_lost_its_prefixes_is_deferred_in_polls_that_follow_each_other_at_once():
+    instance = Instance()
+    instance.controller.limits = Limits(max_requests=NUM_CACHED, max_queue=10)
+    entries = [instance.send(NEW_TOKENS, earlier=instance.oldest_prompt) for _ in range(5)]
+    instance.evict_all()
+    instance.controller.limits = Limits()
+    timers = []
+    on_upcoming = mock.Mock()
+    waiters = Waiters(instance.controller, lambda: instance.now, timers.append)
+    for entry in entries:
+        waiters.add(entry, lambda _: None, on_upcoming)
+    for num_polls in range(1, len(entries) + 1):
+        waiters.poll()
+        assert sum(each.is_cold for each in entries) == num_polls
+        assert timers[-1] == 0
+    on_upcoming.assert_not_called()
+
+
+def test_caches_are_checked_only_for_a_tenant_whose_request_is_smaller_than_those_that_do_not_fit():
+    instance = Instance()
+    for number in range(10):
+        instance.send(tenant=f"large{number}")
+    small = instance.send(SESSION_TOKENS // 4, tenant="small")
+    with mock.patch.object(Sessions, "would_thrash", autospec=True, side_effect=Sessions.would_thrash) as would_thrash:
+        assert instance.controller.admit_next(instance.now) is small
+    assert would_thrash.call_count == 2
 
 
 def test_turn_whose_prefix_is_on_disk_is_not_deferred():
