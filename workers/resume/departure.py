@@ -16,6 +16,8 @@ from kvferry.workers.resume.servers import ServerGroup
 # An instance stays up this long after its last request, because routers of earlier releases close a request before they send the
 # prefill that hands its KV off.
 _SETTLED_SECONDS = 1.5
+# Routers check an instance every 2 s. A router that has not seen it leave takes its exit for a crash.
+_NOTICE_SECONDS = 3.0
 _POLL_SECONDS = 0.2
 _LEAVE = "leave"
 
@@ -28,6 +30,7 @@ class Departure:
         self.num_requests = 0
         self._servers = servers
         self._ended_at = -math.inf
+        self._checked_at = -math.inf
         servers.register(_LEAVE, self._leave)
 
     @contextmanager
@@ -40,6 +43,11 @@ class Departure:
         finally:
             self.num_requests -= 1
             self._ended_at = loop.time()
+
+    def note_health_check(self) -> None:
+        """Record that a router has checked the instance, and so should learn of its shutdown."""
+        if not self.is_leaving:
+            self._checked_at = asyncio.get_running_loop().time()
 
     async def wait(self, has_handoffs: Callable[[], Awaitable[bool]] | None = None) -> None:
         """Make all API servers report that they are leaving, and return once the instance may stop.
@@ -69,4 +77,5 @@ class Departure:
         return self._is_busy()
 
     def _is_busy(self) -> bool:
-        return self.num_requests > 0 or asyncio.get_running_loop().time() < self._ended_at + _SETTLED_SECONDS
+        needed_until = max(self._ended_at + _SETTLED_SECONDS, self._checked_at + _NOTICE_SECONDS)
+        return self.num_requests > 0 or asyncio.get_running_loop().time() < needed_until

@@ -10,6 +10,7 @@ from typing import Protocol
 
 import msgspec
 
+from kvferry.common.protocol.engine_report import REPORT_HEADER
 from kvferry.common.protocol.trails import (
     ACTION_HEADER,
     FEATURES_HEADER,
@@ -100,6 +101,8 @@ class ResumeMiddleware:
         action, trail_id, offer, *_ = *get_header(scope, _ACTION_HEADER).split(" ", 2), "", ""
         if scope["path"].endswith(("/health", "/ready")):
             features = {*self._features, *self._adapter.list_conditions()}
+            if get_header(scope, REPORT_HEADER.encode()):
+                self.departure.note_health_check()
             if self.departure.is_leaving:
                 features.add(Feature.LEAVING)
             await self._app(scope, receive, add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))

@@ -10,6 +10,7 @@ import httpx
 import pytest
 import uvloop
 
+from kvferry.common.protocol.engine_report import REPORT_HEADER
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, Feature, Offer, Record
 from kvferry.workers.resume import departure, servers
 from kvferry.workers.resume.asgi import read_body, respond
@@ -170,6 +171,25 @@ async def test_requests_that_bypass_the_router_do_not_delay_shutdown(instance):
     async with instance[1].running({}), asyncio.timeout(20):
         await asyncio.to_thread(instance[0].middleware.wait_for_moves)
         assert await instance[1].is_leaving()
+
+
+async def test_idle_instance_stays_up_for_the_next_health_check_of_a_router(instance, monkeypatch):
+    signalled, _, checked = instance
+    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 3600)
+    await checked.http.get("/health", headers={REPORT_HEADER: "1"})
+    leaving = asyncio.create_task(signalled.middleware.departure.wait())
+    assert await is_pending(leaving)
+    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 0)
+    await leaving
+
+
+async def test_health_checks_during_shutdown_do_not_prolong_it(instance, monkeypatch):
+    server = instance[0]
+    monkeypatch.setattr(departure, "_NOTICE_SECONDS", 3600)
+    async with asyncio.timeout(20):
+        await server.middleware.departure.wait()
+        await server.http.get("/health", headers={REPORT_HEADER: "1"})
+        await server.middleware.departure.wait()
 
 
 async def test_shutdown_waits_for_an_api_server_that_does_not_respond(instance, monkeypatch):
