@@ -44,7 +44,7 @@ struct Blocks {
     Id capacity;
     Id size = 0;  // the number of usable blocks, which grows up to the capacity
     Column<Record> records;
-    Column<Links> links;  // A block is in at most one of: the free runs, the policy, the retention heaps and a pin queue.
+    Column<Links> links;  // A block is in at most one of: the free runs, the policy, the retention queue and a pin queue.
     Tree tree;
 };
 

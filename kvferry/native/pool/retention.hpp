@@ -6,9 +6,43 @@
 
 namespace kvferry::pool {
 
+// A priority queue from which any member can be removed. Most deadlines arrive in order, and those members take constant time in
+// a list. Only the others need a heap.
+class DeadlineQueue {
+public:
+    DeadlineQueue(const Column<Priority>& deadlines, Column<Links>& links)
+        : deadlines_(deadlines), links_(links), unordered_(deadlines, links, &Links::next) {}
+
+    size_t size() const { return ordered_.size + unordered_.size(); }
+
+    Id top() const {
+        if (!unordered_.size()) return ordered_.first;
+        const Id other = unordered_.top();
+        return ordered_.size && deadlines_[ordered_.first] < deadlines_[other] ? ordered_.first : other;
+    }
+
+    void push(Id id) {
+        if (!ordered_.size || deadlines_[ordered_.last] < deadlines_[id]) return ordered_.push(links_, id);
+        links_[id].previous = id;  // No member of the list links to itself.
+        unordered_.push(id);
+    }
+
+    void remove(Id id) {
+        if (links_[id].previous == id) unordered_.remove(id);
+        else ordered_.remove(links_, id);
+    }
+
+private:
+    const Column<Priority>& deadlines_;
+    Column<Links>& links_;
+    Queue ordered_;
+    Heap unordered_;
+};
+
 class Retention {
 public:
-    Retention(Blocks& blocks, Namespaces& namespaces) : blocks_(blocks), namespaces_(namespaces), deadlines_(blocks.capacity + 1) {}
+    Retention(Blocks& blocks, Namespaces& namespaces)
+        : blocks_(blocks), namespaces_(namespaces), deadlines_(blocks.capacity + 1), share_links_(blocks.capacity + 1) {}
 
     size_t size() const { return all_.size(); }
     double get_deadline(Id id) const { return blocks_.records[id].is_retained ? deadlines_[id].value : 0; }
@@ -25,15 +59,15 @@ public:
         all_.push(id);
         Tenant* tenant = get_tenant(id);
         auto share = shares_.find(tenant);
-        if (share == shares_.end()) share = shares_.emplace(tenant, Share{{deadlines_, blocks_.links, &Links::next}, sequence_}).first;
-        share->second.heap.push(id);
+        if (share == shares_.end()) share = shares_.emplace(tenant, Share{{deadlines_, share_links_}, sequence_}).first;
+        share->second.queue.push(id);
     }
 
     void remove(Id id) {
         all_.remove(id);
         auto share = shares_.find(get_tenant(id));
-        share->second.heap.remove(id);
-        if (!share->second.heap.size()) shares_.erase(share);
+        share->second.queue.remove(id);
+        if (!share->second.queue.size()) shares_.erase(share);
     }
 
     // Returns the block with the earliest deadline, or kNone.
@@ -41,7 +75,7 @@ public:
 
     Id find_first(Tenant* tenant) const {
         auto share = shares_.find(tenant);
-        return share == shares_.end() ? kNone : share->second.heap.top();
+        return share == shares_.end() ? kNone : share->second.queue.top();
     }
 
     // Ends the retention of the expired blocks, and then of others until the tenants without a quota retain `max_blocks`.
@@ -59,12 +93,12 @@ public:
             const Share* largest = nullptr;
             for (const auto& [tenant, share] : shares_) {
                 if (tenant->has_quota) continue;
-                total += share.heap.size();
+                total += share.queue.size();
                 if (!largest || share.is_larger(*largest)) largest = &share;
             }
             if (total <= max_blocks) break;
-            size_t count = std::min(total - max_blocks, (largest->heap.size() + 7) / 8);  // Another may then be the largest.
-            while (count--) take(largest->heap.top(), ended);
+            size_t count = std::min(total - max_blocks, (largest->queue.size() + 7) / 8);  // Another may then be the largest.
+            while (count--) take(largest->queue.top(), ended);
         }
         return ended;
     }
@@ -76,10 +110,10 @@ private:
 
     struct Share {
         bool is_larger(const Share& other) const {
-            return heap.size() != other.heap.size() ? heap.size() > other.heap.size() : since < other.since;
+            return queue.size() != other.queue.size() ? queue.size() > other.queue.size() : since < other.since;
         }
 
-        Heap heap;
+        DeadlineQueue queue;
         uint64_t since;
     };
 
@@ -94,7 +128,8 @@ private:
     Blocks& blocks_;
     Namespaces& namespaces_;
     Column<Priority> deadlines_;
-    Heap all_{deadlines_, blocks_.links, &Links::previous};
+    Column<Links> share_links_;
+    DeadlineQueue all_{deadlines_, blocks_.links};
     std::map<Tenant*, Share> shares_;
     uint64_t sequence_ = 0;
 };
