@@ -38,7 +38,7 @@ from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
-from kvferry.kvstore.pool.values import FoundValues, ValueQuery
+from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.layout import Layout
 from kvferry.node import Holding
@@ -374,6 +374,10 @@ class Store:
 
     def find_values(self, query: ValueQuery) -> FoundValues:
         return self.ask(lambda pool, _: pool.find_values(query))
+
+    def answer_lookup(self, query: LookupQuery) -> LookupAnswer | None:
+        with self._lock:  # Unlike ask(), this lets the pool count many lookups together.
+            return self._pool.answer_lookup(query, self._clock.now())
 
     def peek(self, key: BlockKey) -> Block | None:
         """Return the metadata of the block cached under ``key``, or None. It is not a copy, so it changes with the block."""

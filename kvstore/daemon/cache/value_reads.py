@@ -90,7 +90,7 @@ class ValueReads:
         min_stamp = self.gate.find_safe_stamp(store.weights, namespace, markers)
         finding = (generation.arena.data, store.block_bytes, MAX_BLOCKS, min_stamp, self.gate.order.list_used_logs())
         query = (request, *finding, self.holds.max_retention_seconds, self._may_restore, respond, get_tenant(namespace))
-        if (answer := store.ask(lambda pool, now: pool.answer_lookup(query, now))) is not None:
+        if (answer := store.answer_lookup(query)) is not None:
             self.lookups.count_values(namespace, *answer)
         return answer is not None
 

@@ -10,6 +10,8 @@ import pytest
 
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
+from kvferry.kvstore.pool import allocator
+from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.proto.codec import framed
 from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.workers.client.store import blocking_calls, values
@@ -59,6 +61,23 @@ def test_sidecar_answers_short_calls_without_decoding_them_and_puts_without_a_ta
     assert store.get_size("key") == len(b"value")
     assert store.remove("key", True) == 0
     assert store.is_exist("key") == 0
+
+
+@pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
+def test_sidecar_counts_consecutive_lookups_together(open_mooncake, monkeypatch):
+    store = open_mooncake()
+    store.put("key", b"value")
+    counted = []
+    count = NativeTable._count_lookups
+    monkeypatch.setattr(allocator, "_MAX_LOOKUP_LAG_SECONDS", 3600.0)
+    monkeypatch.setattr(NativeTable, "_count_lookups", lambda *arguments: counted.append(count(*arguments)))
+
+    def is_counted_later():  # A background task may count between any two lookups.
+        counted.clear()
+        assert [store.is_exist("key") for _ in range(4)] == [1] * 4
+        return not counted
+
+    wait_until(is_counted_later)
 
 
 def test_call_that_times_out_holds_no_blocks_and_its_response_is_skipped(open_mooncake, start_sidecar, monkeypatch):
