@@ -727,7 +727,7 @@ class BlockPool:
 
     def scan_roots(self) -> Iterator[list[BlockKey]]:
         """Do :meth:`scan_keys` for the blocks without a parent, each of which starts a prefix or a value."""
-        for start in range(0, self._size, SCAN_BLOCKS):
+        for start in range(0, self.num_touched, SCAN_BLOCKS):
             yield self._table.list_roots(start, SCAN_BLOCKS)
 
     def list_keys(

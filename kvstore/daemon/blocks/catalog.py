@@ -30,6 +30,7 @@ __all__ = ["Catalog"]
 
 
 _SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
+_ROOT_SCANS_AT_ONCE = 8  # Listing the roots of this many ranges takes at most about a millisecond.
 # To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk. It visits about _MAX_MEASURED_BLOCKS blocks
 # on disk to find their lengths, and as many blocks to find the prefixes that contain a key.
 _MAX_DISK_ENDS = 1 << 14
@@ -175,9 +176,9 @@ class Catalog:
             marker: The bytes within a key that identify the tenant.
             after: Keys that sort before this one may be skipped.
         """
-        async for keys in pace(self._pool.scan_roots()):
+        async for keys in pace(self._pool.scan_roots(), _ROOT_SCANS_AT_ONCE):
             yield select_marked(keys, marker)
-        if len(marker) == MARKER_BYTES:
+        if len(marker) == MARKER_BYTES and self._disk is not _NO_DISK:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):
                 yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])
 

@@ -36,7 +36,7 @@ class Deleter:
     def answer_delete(self, message: bytes, respond: Callable[[bytes], None]) -> bool:
         """Do :meth:`delete_values` for an encoded request. Return False if that has to wait for a disk, a reader or a pin."""
         storage = self.gate.order.storage
-        if self.disk is not None or (storage is not None and storage.may_have_to_save):
+        if self.disk is not None or self.gate.evictions or (storage is not None and storage.may_have_to_save):
             return False
         store = self.state.last_generation.store
         required, keys = split_delete(message)

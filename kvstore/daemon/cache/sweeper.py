@@ -100,7 +100,7 @@ class Sweeper:
     @essential("the removal of erased blocks from memory")
     async def _apply_floors(self, cutoffs: Cutoffs) -> None:
         if all(floor.scope.marker for floor in cutoffs):
-            await asyncio.sleep(_BATCH_SECONDS)  # A client of this sidecar may be waiting for remove_all, which evicts by itself.
+            await asyncio.sleep(_BATCH_SECONDS)  # The remove_all of this sidecar's own client evicts its values sooner.
         for floor in cutoffs:
             if (store := self._state.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
                 await self._apply_floor(store, floor)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Collection, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,7 @@ from kvferry.kvstore.daemon.order.exchange import Exchange
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
-from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.daemon.order.storage import RESPONSE_SECONDS, Storage
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
@@ -76,7 +76,7 @@ class OrderService:
         self.storage = self.order.storage = Storage(self.order, self.socket_dir, self.disk_dir)
         self.exchange = Exchange(self.order, self.storage, self.directory, self.channels, self.address)
         self._gates: list[Gate] = []
-        self._removals: dict[str, asyncio.Task[tuple[RemovedValues, Callable[[], None]]]] = {}
+        self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
 
     def add_pool(self, gate: Gate) -> None:
         self._gates.append(gate)
@@ -92,7 +92,7 @@ class OrderService:
                 group.create_task(self.storage.run())
                 group.create_task(self.exchange.run())
         finally:
-            for task in self._removals.values():
+            for task in (*self._removals.values(), *self._list_evictions()):
                 task.cancel()
 
     async def flush(self) -> None:
@@ -143,9 +143,10 @@ class OrderService:
         await asyncio.wait([task], timeout=_CALL_SECONDS)
         if not task.done() or task.cancelled():
             raise OverloadedError("the values are still being removed", hint="Retry.")
-        removed, finish = task.result()
-        asyncio.get_running_loop().call_soon(finish)  # It follows the response, but precedes the caller's next call.
-        return removed
+        return task.result()
+
+    def _list_evictions(self) -> list[asyncio.Task[None]]:
+        return [task for gate in self._gates for task in gate.evictions]
 
     async def _save_last(self) -> None:
         order = self.order
@@ -174,9 +175,10 @@ class OrderService:
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
         return floor, listing_error
 
-    async def _remove_values(self, request: RemoveValues) -> tuple[RemovedValues, Callable[[], None]]:
-        """Return the result of a removal, and a function that evicts its last values from memory. The floor hides them."""
+    async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
+        if earlier := self._list_evictions():  # Their values must not be counted again.
+            await asyncio.wait(earlier)
         gates = [gate for gate in self._gates if (store := gate.state.store_or_none) and store.has_only_values]
         found = await _gather([_list_values(gate, request.marker) for gate in gates])
         scope = Scope(marker=request.marker)
@@ -188,12 +190,7 @@ class OrderService:
         problems += await self._wait_for_peers(listing_error)
         count = partial(count_distinct, found, request.kept)
         num_removed = count() if sum(map(len, found)) <= _DISK_BATCH_BYTES else await in_own_thread(count)
-
-        def finish() -> None:
-            for gate, heads in zip(gates, found, strict=True):
-                _discard_removed(gate, split_keys(heads[-_SLICE_BYTES:]), scope)
-
-        return RemovedValues(num_removed, tuple(problems)), finish
+        return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
         """Resend a client's ``remove_all``, which deletes a tenant's key-value entries, to the sidecars that have missed it.
@@ -266,13 +263,15 @@ async def _remove_dead(gate: Gate, heads: bytearray, scope: Scope) -> str:
     """Remove from a pool's memory and disk the key-value entries that a client has deleted with remove_all().
 
     ``heads`` lists the entries to check, as the concatenated keys of their first blocks. Returns "" on success, or the reason why
-    the removal from disk failed. Without a disk, the last _SLICE_BYTES are left to the caller.
+    the removal from disk failed. Without a disk, the eviction follows in the background, while the floor hides the entries.
     """
-    disk = gate.disk
-    async for keys in pace_slices(heads if disk else heads[:-_SLICE_BYTES], _SLICE_BYTES):
-        _discard_removed(gate, split_keys(keys), scope)
-    store = gate.state.store_or_none
-    if disk is None or store is None:
+    if (disk := gate.disk) is None:
+        task = asyncio.create_task(_evict_removed(gate, heads, scope, RESPONSE_SECONDS))
+        gate.evictions.add(task)
+        task.add_done_callback(gate.evictions.discard)
+        return ""
+    await _evict_removed(gate, heads, scope, 0.0)
+    if (store := gate.state.store_or_none) is None:
         return ""
 
     def is_dead_on_disk(head: BlockKey) -> bool:
@@ -292,9 +291,11 @@ async def _remove_dead(gate: Gate, heads: bytearray, scope: Scope) -> str:
     return ""
 
 
-def _discard_removed(gate: Gate, heads: list[BlockKey], scope: Scope) -> None:
-    if dead := gate.select_removed(heads, scope):
-        gate.discard_all(dead)
+async def _evict_removed(gate: Gate, heads: bytearray, scope: Scope, delay_seconds: float) -> None:
+    await asyncio.sleep(delay_seconds)
+    async for keys in pace_slices(heads, _SLICE_BYTES):
+        if dead := gate.select_removed(split_keys(keys), scope):
+            gate.discard_all(dead)
 
 
 async def _gather(work: list[Coroutine[None, None, T]]) -> list[T]:

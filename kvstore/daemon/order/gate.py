@@ -9,6 +9,7 @@ first block of each prefix or value there.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -88,6 +89,7 @@ class Gate:
         disk: The pool's disk tier. The pool sets it after opening that tier, which needs this gate.
         exchange: Shares ``order`` with peers. It is None outside a sidecar.
         gates: The gates of all of the sidecar's pools that cache blocks.
+        evictions: The tasks that are evicting the values of a ``remove_all`` in the background.
     """
 
     def __init__(self, state: PoolState, order: Order) -> None:
@@ -96,6 +98,7 @@ class Gate:
         self.disk: GatedDisk | None = None
         self.exchange: Exchange | None = None
         self.gates = [self]
+        self.evictions: set[asyncio.Task[None]] = set()
         self.state = state
         self._named_store: Store | None = None
         self._format_name = ""
@@ -129,7 +132,9 @@ class Gate:
         return disk.may_have(head) or store.count_prefix((head,)) > 0
 
     def probe(self, keys: Sequence[BlockKey]) -> list[bool]:
-        """Return whether each block is in memory or on an open disk."""
+        """Return whether each block is in memory or on an open disk. Those that await :attr:`evictions` are evicted first."""
+        if self.evictions:
+            self.discard_all(self.select_dead(keys))
         disk = (self.disk.index() if self.disk else None) or ()
         found = self.state.last_generation.store.find(keys)
         return [block is not None or key in disk for key, block in zip(keys, found, strict=True)]

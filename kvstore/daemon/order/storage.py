@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 _BATCH_SECONDS = 0.5
 _RETRY_SECONDS = 1.0
-_RESPONSE_SECONDS = 0.005  # A save that a call does not need starts this much later, so that it does not delay the response.
+RESPONSE_SECONDS = 0.005  # Work that a call does not need starts this much later, so that it does not delay the response.
 _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
 # The state file is rewritten at this interval with the current timestamp, so that a restarted sidecar's clock can resume from it.
@@ -200,7 +200,7 @@ class Storage:
         if floor.kept or self._disk_dir is not None or self._copies:
             return await self.save()
         self.recent.add([files.encode_removal(floor)], is_delete=True)
-        asyncio.get_running_loop().call_later(_RESPONSE_SECONDS, self.hurry)
+        asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self.hurry)
         return ""
 
     async def save_last(self, swept_version: int) -> None:

@@ -13,6 +13,7 @@ import pytest
 from kvferry import errors
 from kvferry.clock import SystemClock
 from kvferry.control import Drain
+from kvferry.kvstore.daemon.erasing import service
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
@@ -242,7 +243,7 @@ def test_remove_all_outlives_a_diskless_sidecar_that_has_not_saved_its_state(sta
 
 
 @pytest.mark.parametrize("num_values", [3, 300])
-def test_call_after_a_remove_all_finds_its_blocks_free(start_sidecar, open_mooncake, monkeypatch, num_values):
+def test_call_after_a_remove_all_finds_none_of_its_values(start_sidecar, open_mooncake, monkeypatch, num_values):
     monkeypatch.setattr("kvferry.kvstore.daemon.cache.sweeper._BATCH_SECONDS", 3600.0)
     store = open_mooncake(start_sidecar(store_bytes="4MiB"))
     keys = [f"key-{number}" for number in range(num_values)]
@@ -250,6 +251,30 @@ def test_call_after_a_remove_all_finds_its_blocks_free(start_sidecar, open_moonc
     assert store.remove_all(force=True) == num_values
     assert {store.remove(key, force=True) for key in keys} == {-704}
     assert store.remove_all(force=True) == 0
+
+
+def test_values_are_gone_for_every_call_before_remove_all_has_evicted_them(start_sidecar, open_mooncake, monkeypatch):
+    may_evict = threading.Event()
+    evict = service._evict_removed
+
+    async def evict_late(*arguments):
+        await asyncio.to_thread(may_evict.wait, 60)
+        await evict(*arguments)
+
+    monkeypatch.setattr(service, "_evict_removed", evict_late)
+    monkeypatch.setattr("kvferry.kvstore.daemon.cache.sweeper._BATCH_SECONDS", 3600.0)
+    sidecar = start_sidecar()
+    store = open_mooncake(sidecar)
+    assert store.put_batch(["read", "removed", "put", "untouched"], [OLD] * 4) == 0
+    assert store.remove_all(force=True) == 4
+    wait_until(lambda: not sidecar.node.order.storage.may_have_to_save)  # The native core may then answer a remove.
+    assert store.is_exist("read") == 0
+    assert store.remove("removed", force=True) == -704
+    assert store.put("put", NEW) == 0
+    may_evict.set()
+    assert store.get("put") == NEW
+    assert store.remove_all(force=True) == 1
+    wait_until(lambda: not sidecar.status("store0").pool.cached)
 
 
 def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, open_mooncake, monkeypatch):
