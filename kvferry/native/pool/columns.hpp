@@ -130,11 +130,10 @@ struct Priority {
     uint64_t sequence;
 };
 
-// A min-heap from which any member can be removed. A member is in no queue, so one of its links holds its position.
+// A min-heap from which any member can be removed. A member is in no queue, so its `next` link holds its position.
 class Heap {
 public:
-    Heap(const Column<Priority>& priorities, Column<Links>& links, Id Links::*position)
-        : priorities_(priorities), links_(links), position_(position) {}
+    Heap(const Column<Priority>& priorities, Column<Links>& links) : priorities_(priorities), links_(links) {}
 
     size_t size() const { return items_.size(); }
     Id top() const { return items_.front(); }
@@ -147,7 +146,7 @@ public:
     void remove(Id id) {
         Id last = items_.back();
         items_.pop_back();
-        if (last != id) sift(links_[id].*position_, last);
+        if (last != id) sift(links_[id].next, last);
     }
 
 private:
@@ -155,7 +154,7 @@ private:
 
     void put(size_t at, Id id) {
         items_[at] = id;
-        links_[id].*position_ = static_cast<Id>(at);
+        links_[id].next = static_cast<Id>(at);
     }
 
     // Moves the gap `at` to where `id` belongs, and fills it.
@@ -175,7 +174,6 @@ private:
 
     const Column<Priority>& priorities_;
     Column<Links>& links_;
-    Id Links::*position_;
     Ids items_;
 };
 

@@ -155,7 +155,7 @@ private:
     double cost_per_position_;
     Column<Priority> priorities_;
     Column<double> child_priorities_;  // the highest priority that a child has had since the block was stored
-    Heap heap_{priorities_, links_, &Links::next};
+    Heap heap_{priorities_, links_};
     double clock_ = 0;
     uint64_t sequence_ = 0;
 };

@@ -11,7 +11,7 @@ namespace kvferry::pool {
 class DeadlineQueue {
 public:
     DeadlineQueue(const Column<Priority>& deadlines, Column<Links>& links)
-        : deadlines_(deadlines), links_(links), unordered_(deadlines, links, &Links::next) {}
+        : deadlines_(deadlines), links_(links), unordered_(deadlines, links) {}
 
     size_t size() const { return ordered_.size + unordered_.size(); }
 
