@@ -12,7 +12,7 @@ from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.order.changes import ChangeLog
 from kvferry.kvstore.pool import key_map
 from kvferry.kvstore.pool.journal import Removal
-from kvferry.kvstore.pool.values import FoundValues
+from kvferry.kvstore.pool.values import CommitDelete, FoundValues
 from kvferry.types import BlockId, OwnerId
 
 IS_AVAILABLE: bool
@@ -133,7 +133,7 @@ class Table:
     # predictor follows, and whether the blocks are retained.
     def answer_lookup(self, *query: object) -> tuple[int, list[BlockKey], list[BlockKey], bool] | None: ...
     # Does BlockPool.evict_values().
-    def evict_values(self, message: bytes, /) -> tuple[bytes, list[BlockKey]] | None: ...
+    def evict_values(self, message: bytes, commit: CommitDelete, /) -> bool: ...
 
     # The following methods scan the table. A parent is listed with the range that has its newest child.
     def list_keys(

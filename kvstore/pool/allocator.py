@@ -42,7 +42,7 @@ from kvferry.kvstore.pool.object_table import ObjectTable
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.table import BlockTable
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS, Tree
-from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
+from kvferry.kvstore.pool.values import CommitDelete, FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.node import Holding
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -372,12 +372,13 @@ class BlockPool:
             self.pass_time(now)
         return self._table.answer_lookup(query, self._now)
 
-    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
-        """Evict the values of an encoded DeleteValuesRequest, and return the encoded response and their heads.
+    def evict_values(self, message: bytes, commit: CommitDelete) -> bool:
+        """Evict the values of an encoded DeleteValuesRequest, after calling ``commit``.
 
-        Do nothing and return None if one is in use or has a hard pin, if the message is invalid, or without the native core.
+        Do nothing and return False if one is in use or has a hard pin, if the request's ``if_stored`` is not met, if the message
+        is invalid, or without the native core.
         """
-        return self._table.evict_values(message)
+        return self._table.evict_values(message, commit)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
         """Protect the newest blocks from eviction, so that there is time to copy them to disk or object storage.

@@ -17,7 +17,7 @@ from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.tree import Tree
-from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery, find_values
+from kvferry.kvstore.pool.values import CommitDelete, FoundValues, LookupAnswer, LookupQuery, ValueQuery, find_values
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
@@ -131,9 +131,9 @@ class BlockTable(ABC):
         """Do :meth:`BlockPool.answer_lookup`, which only the native core can."""
         return None
 
-    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
+    def evict_values(self, message: bytes, commit: CommitDelete) -> bool:
         """Do :meth:`BlockPool.evict_values`, which only the native core can."""
-        return None
+        return False
 
     @abstractmethod
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:

@@ -70,6 +70,9 @@ It is a plain tuple, because a class would cost each lookup a call.
 LookupAnswer = tuple[int, list[BlockKey]]
 """The number of blocks that a lookup has found, and the heads that it has reported as missing."""
 
+CommitDelete = Callable[[bytes, list[BlockKey]], None]
+"""Gets the encoded response to a delete and its heads. It records the delete and responds, without using the pool."""
+
 
 def find_values(
     query: ValueQuery, find: Callable[[Sequence[BlockKey]], Sequence[BlockId | None]], pool_blocks: int

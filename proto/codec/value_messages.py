@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import cast
 
-from kvferry.keys import KEY_BYTES, BlockKey, Namespace
+from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.value_batches import DeletedValues
 from kvferry.proto import daemon_pb2
@@ -19,7 +19,7 @@ from kvferry.types import BlockId, OwnerId
 # A key's field starts with its tag and its length.
 _FIRST_FIELD_KEY = b"\x0a\x10"
 _SECOND_FIELD_KEY = b"\x12\x10"
-_IF_STORED = b"\x10\x01"  # This field of a DeleteValuesRequest is written first.
+_IF_STORED = b"\x10\x01"
 # The owner is the first field and the heads are the second. The others follow.
 _REQUEST = b"\x0a%c%b" + _SECOND_FIELD_KEY + b"%b%b"
 
@@ -43,15 +43,6 @@ def write_reserve_options(namespace: Namespace, sizes: tuple[int, ...], kept_sec
 def write_delete(heads: Sequence[BlockKey], *, if_stored: bool = False) -> bytes:
     keys = _FIRST_FIELD_KEY + _FIRST_FIELD_KEY.join(heads)
     return _IF_STORED + keys if if_stored else keys
-
-
-def split_delete(message: bytes) -> tuple[BlockKey | None, bytes]:
-    """Return the head that must be stored for :func:`write_delete`'s request to apply, if any, and the request without that."""
-    keys = message.removeprefix(_IF_STORED)
-    head = keys.removeprefix(_FIRST_FIELD_KEY)[:KEY_BYTES]
-    if len(keys) == len(message) or len(head) < KEY_BYTES:
-        return None, message
-    return BlockKey(head), keys
 
 
 def read_held(response: bytes) -> tuple[list[int], list[BlockId]]:

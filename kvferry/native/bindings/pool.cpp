@@ -544,18 +544,20 @@ nb::object answer_lookup(Table& t, const ValueRequest& request, Object memory, s
     return nb::make_tuple(ids.size(), absent, write_keys(sampled), retention > 0);
 }
 
-// Evicts the values of a DeleteValuesRequest, unless one is held or has a hard pin. Returns the response and the heads, or None.
-nb::object evict_values(Table& t, nb::bytes message) {
+// kvstore/pool/allocator.py documents the arguments and the result.
+bool evict_values(Table& t, nb::bytes message, Object commit) {
     std::optional<ValueRequest> request = read_request(read_bytes(message), ValueCall::kDelete);
-    if (!request) return nb::none();
+    if (!request) return false;
     std::string found;
     for (const Key& head : request->heads) {
         const Id id = t.tree.find(head);
-        if (id && (t.records[id].holders || t.records[id].pin == kHard)) return nb::none();
+        if (id && (t.records[id].holders || t.records[id].pin == kHard)) return false;
         found.push_back(id != kNone);
     }
+    if (request->if_stored && !found.front()) return false;
+    commit(write_bytes(write_deleted(found)), write_keys(request->heads));
     t.evict_from(request->heads, Change::kAsked);
-    return nb::make_tuple(write_bytes(write_deleted(found)), write_keys(request->heads));
+    return true;
 }
 
 // Plans the copies between the buffers of values and the blocks of a pool, and then makes them all at once.

@@ -87,6 +87,7 @@ struct ValueRequest {
     std::string space;
     Keys heads;
     double retention_seconds = 0;
+    uint64_t if_stored = 0;
 };
 
 // The tag of a field, by its wire type.
@@ -114,7 +115,7 @@ inline std::optional<ValueRequest> read_request(std::string_view message, ValueC
     auto read_field = [&](uint64_t tag) {
         if (tag == bytes_tag(call == ValueCall::kDelete ? 1 : 2))
             return request.heads.size() < kMaxValues && reader.read_key(request.heads.emplace_back());
-        if (call == ValueCall::kDelete) return false;
+        if (call == ValueCall::kDelete) return tag == varint_tag(2) && reader.read_varint(request.if_stored);
         if (tag == bytes_tag(1)) return reader.read_name(request.owner);
         const bool is_put = call == ValueCall::kPut;
         if (tag == bytes_tag(is_put ? 4 : 3)) return reader.read_name(request.space);

@@ -18,7 +18,6 @@ from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.value_batches import DeletedValues, DeleteValues
-from kvferry.proto.codec.value_messages import split_delete
 from kvferry.types import Pin
 
 _READER_POLL_SECONDS = 0.01
@@ -38,17 +37,13 @@ class Deleter:
         storage = self.gate.order.storage
         if self.disk is not None or self.gate.evictions or (storage is not None and storage.may_have_to_save):
             return False
-        store = self.state.last_generation.store
-        required, keys = split_delete(message)
-        if (required and not store.count_prefix((required,))) or not (
-            evicted := store.ask(lambda pool, _: pool.evict_values(keys))
-        ):
-            return False
-        response, heads = evicted
-        self.gate.record_unpinned_deletes(heads)
-        respond(response)
-        self.deletions.end(heads)
-        return True
+
+        def commit(response: bytes, heads: list[BlockKey]) -> None:
+            self.gate.record_unpinned_deletes(heads)
+            respond(response)
+            self.deletions.end(heads)
+
+        return self.state.last_generation.store.ask(lambda pool, _: pool.evict_values(message, commit))
 
     async def delete_values(self, request: DeleteValues) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""

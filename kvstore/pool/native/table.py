@@ -25,7 +25,7 @@ from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION
 from kvferry.kvstore.pool.table import BlockTable
-from kvferry.kvstore.pool.values import FoundValues, LookupAnswer, LookupQuery, ValueQuery
+from kvferry.kvstore.pool.values import CommitDelete, FoundValues, LookupAnswer, LookupQuery, ValueQuery
 from kvferry.kvstore.value_heads import make_format_error
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
@@ -174,10 +174,10 @@ class NativeTable(BlockTable):
             self.enforce_quota(query[-1], 0)
         return num_found, missing
 
-    def evict_values(self, message: bytes) -> tuple[bytes, list[BlockKey]] | None:
-        evicted = self._core.evict_values(message)
+    def evict_values(self, message: bytes, commit: CommitDelete) -> bool:
+        is_evicted = self._core.evict_values(message, commit)
         self._follow_removals()
-        return evicted
+        return is_evicted
 
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
         core = self._core

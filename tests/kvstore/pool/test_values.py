@@ -143,11 +143,18 @@ def test_native_delete_evicts_all_values_or_none():
     chains = {head: pool.put(head, BLOCK, bytes(16)) for head in (free, held, pinned)}
     pool.blocks.share_chains("read", [chains[held]], 0.0, "", counts=True)
     pool.blocks.pin(chains[pinned], Pin.HARD)
+    commits = []
+
+    def evict(heads, **options):
+        return pool.blocks.evict_values(value_messages.write_delete(heads, **options), lambda *each: commits.append(each))
+
     for other in (held, pinned, free, b"short"):
-        assert pool.blocks.evict_values(value_messages.write_delete([free, other])) is None
-    response, heads = pool.blocks.evict_values(value_messages.write_delete([absent, free]))
-    assert response == daemon_pb2.DeleteValuesResponse(found=b"\0\1", is_done=True).SerializeToString()
-    assert heads == [absent, free]
+        assert not evict([free, other])
+    assert not evict([absent, free], if_stored=True)
+    assert evict([free, absent], if_stored=True)
+    assert evict([free])
+    responses = [daemon_pb2.DeleteValuesResponse(found=found, is_done=True).SerializeToString() for found in (b"\1\0", b"\0")]
+    assert commits == [(responses[0], [free, absent]), (responses[1], [free])]
     assert set(pool.blocks.stored()) == {*chains[held], *chains[pinned]}
 
 
@@ -158,7 +165,6 @@ def test_requests_are_those_that_protobuf_reads():
     assert decode(api.DELETE_VALUES, value_messages.write_delete(heads)) == DeleteValues(heads)
     conditional = value_messages.write_delete(heads, if_stored=True)
     assert decode(api.DELETE_VALUES, conditional) == DeleteValues(heads, if_stored=True)
-    assert value_messages.split_delete(conditional) == (heads[0], value_messages.write_delete(heads))
 
 
 @needs_core
