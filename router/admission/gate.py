@@ -103,6 +103,10 @@ class Gate:
             error.hint = "The model is scaled to zero, and no instance has started in time. Retry later, or check its autoscaler."
         return error, retry_after
 
+    def expire(self, entry: Entry) -> bool:
+        """Make a request's :meth:`enter` return a rejection now. Return False if the request is not waiting."""
+        return self._waiters.expire(entry)
+
     def leave(self, entry: Entry) -> None:
         self._waiters.leave(entry)
 

@@ -61,6 +61,14 @@ class Waiters:
         if entry is self._unplaced:
             self._unplaced = None
 
+    def expire(self, entry: Entry) -> bool:
+        """Reject a request for having waited too long. Return False if it is not waiting."""
+        if entry not in self._controller.waiting:
+            return False
+        rejection = self._controller.expire(entry, self._now())
+        self._on_decided.pop(entry)(rejection)
+        return True
+
     def leave(self, entry: Entry) -> None:
         self._on_decided.pop(entry, None)
         self.end_wait(entry)

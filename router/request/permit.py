@@ -95,6 +95,10 @@ class Permit:
             demand = replace(changed, too_short=demand.too_short)
         return self._entry.complete(demand)
 
+    def expire(self) -> bool:
+        """Make :meth:`acquire` raise now, because the request's time is up. Return False if the request is not waiting."""
+        return self._entry is not None and self._gate.expire(self._entry)
+
     def note_event(self, event: steps.RequestEvent) -> None:
         """Track whether the request is waiting for a sidecar's KV blocks.
 

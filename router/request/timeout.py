@@ -102,5 +102,5 @@ class RequestTimeout:
         expires_at = self.find_expiry()
         if self._now() < expires_at:
             self._schedule(expires_at, on_expiry)
-        else:
+        elif not self._permit.expire():  # After a stall of the router, it may still be queued, and must get the queue's 429.
             on_expiry()

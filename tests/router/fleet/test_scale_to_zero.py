@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 
 import pytest
 from google.protobuf.json_format import ParseDict
@@ -138,6 +139,14 @@ async def test_wait_ends_at_the_deadline_with_a_status_that_clients_retry(pods):
     response = await ask(router, "m")
     assert response.status_code == 429
     assert "scaled to zero" in response.text
+
+
+async def test_wait_ends_with_the_same_status_if_the_router_stalls_across_the_deadline(pods):
+    router = await start_router(pods, request_timeout=1.0)
+    response = asyncio.ensure_future(ask(router, "m"))
+    await eventually(lambda: router.router.cluster.gate.controller.waiting or response.done(), "the request waits")
+    time.sleep(1.0)  # noqa: ASYNC251
+    assert (await response).status_code == 429
 
 
 async def test_other_models_do_not_wait_and_a_lost_one_has_no_pressure(pods):
