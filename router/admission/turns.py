@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvferry.router.estimates.caches import Eviction, Prefixes, find_continued
+from kvferry.router.estimates.caches import Eviction, find_continued
 from kvferry.router.estimates.fits import Ratio
+from kvferry.router.estimates.prefix_tree import Prefixes
 from kvferry.router.scheduling.recent import RecentHashes
 
 # Of exponentially distributed times, 95% are within this factor of their mean.

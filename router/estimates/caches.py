@@ -7,12 +7,10 @@ ignores outputs.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Container, Sequence
-from dataclasses import dataclass
+from collections.abc import Container
 from typing import NamedTuple
 
-Prefixes = Sequence[tuple[int, float]]
-"""(hash, fraction of the prompt) for prefixes of increasing length."""
+from kvferry.router.estimates.prefix_tree import Prefixes, PrefixTree
 
 
 def find_continued(prefixes: Prefixes, last_keys: Container[int]) -> int | None:
@@ -32,15 +30,6 @@ class Eviction(NamedTuple):
     last_key: int
 
 
-@dataclass(slots=True)
-class _Segment:
-    """The part of a prompt between two hashes. Its users are the segments that follow it, and a prompt that ends in it."""
-
-    parent: int | None
-    num_tokens: int
-    num_users: int = 1
-
-
 class _Prompt(NamedTuple):
     """``num_own_tokens`` were shared with no other prompt when it arrived. ``num_last_tokens`` follow its last hash."""
 
@@ -54,7 +43,7 @@ class CacheReplay:
 
     def __init__(self) -> None:
         self._prompts = OrderedDict[int, _Prompt]()
-        self._segments: dict[int, _Segment] = {}
+        self._tree = PrefixTree()
         self._num_tokens = 0
 
     def has_prompt(self, last_key: int) -> bool:
@@ -67,7 +56,7 @@ class CacheReplay:
             self._remove(continued)
         last_key, last_end = prefixes[-1]
         num_last_tokens = round((1 - last_end) * num_tokens)
-        num_own_tokens = num_last_tokens + self._add_segments(prefixes, num_tokens)
+        num_own_tokens = num_last_tokens + self._tree.add(prefixes, num_tokens)
         self._prompts[last_key] = _Prompt(num_own_tokens, num_last_tokens, now)
         self._num_tokens += num_own_tokens
         while self._prompts and self._num_tokens - self._get_oldest().num_own_tokens >= max_tokens:
@@ -102,7 +91,7 @@ class CacheReplay:
         for key, end in reversed(prefixes):
             if key == oldest_key:
                 num_lost = self._num_tokens - max_tokens - self._get_oldest().num_last_tokens
-            if segment := self._segments.get(key):
+            if segment := self._tree.segments.get(key):
                 if num_lost <= 0 or segment.num_users > 1:
                     return end
                 num_lost -= segment.num_tokens
@@ -111,29 +100,6 @@ class CacheReplay:
     def _get_oldest(self) -> _Prompt:
         return next(iter(self._prompts.values()))
 
-    def _add_segments(self, prefixes: Prefixes, num_tokens: int) -> int:
-        """Add the segments that are missing, and return their tokens."""
-        num_added = 0
-        for index in reversed(range(len(prefixes))):
-            key, end = prefixes[index]
-            if known := self._segments.get(key):
-                known.num_users += 1
-                break
-            parent, start = prefixes[index - 1] if index else (None, 0.0)
-            segment = _Segment(parent, round((end - start) * num_tokens))
-            self._segments[key] = segment
-            num_added += segment.num_tokens
-        return num_added
-
     def _remove(self, last_key: int) -> None:
-        """Remove a prompt, and the segments that only it has used."""
         self._num_tokens -= self._prompts.pop(last_key).num_last_tokens
-        key: int | None = last_key
-        while key is not None:
-            segment = self._segments[key]
-            segment.num_users -= 1
-            if segment.num_users:
-                return
-            del self._segments[key]
-            self._num_tokens -= segment.num_tokens
-            key = segment.parent
+        self._num_tokens -= self._tree.remove(last_key)

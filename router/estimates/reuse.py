@@ -7,8 +7,9 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from kvferry.router.estimates.caches import CacheReplay, Prefixes, find_continued
+from kvferry.router.estimates.caches import CacheReplay, find_continued
 from kvferry.router.estimates.fits import Ratio
+from kvferry.router.estimates.prefix_tree import Prefixes
 
 # Older prompts are forgotten, which bounds the memory.
 _MAX_PROMPTS = 8192

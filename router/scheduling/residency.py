@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from kvferry.router.estimates.caches import Prefixes
+from kvferry.router.estimates.prefix_tree import Prefixes
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand
 
