@@ -220,6 +220,7 @@ class _Router:
             if record := self.scheduler.registry.records.get(name):
                 record.num_ranks = engine.spec.num_ranks
                 record.backlog.kv.used_tokens = report.usage * engine.spec.kv_tokens
+                record.backlog.kv.shares_prefixes = engine.caches_prefixes and record.num_ranks == 1
                 if self._demands.is_exact:
                     num_stored = self._spec.store_tokens if name in self.cluster.stores else 0
                     record.backlog.kv.max_cached_tokens = max(engine.spec.kv_tokens, num_stored)

@@ -102,7 +102,8 @@ def measure_decode_room(record: Record, profile: Profile, *, num_prefills: int, 
         num_reserved = math.ceil(num_slots * _RESERVED_FRACTION)
         limit = max(1, int(num_slots + num_arriving) - num_reserved)
     else:
-        limit = round(num_slots + 2 * num_arriving)
+        # Prompts differ in size, so the KV that is left beside the last whole slot may hold another.
+        limit = round(math.ceil(num_slots) + 2 * num_arriving)
     num_prefilling = min(decodes.num_awaiting_prefill, _MIN_LOAD * num_prefills)
     limit = min(limit, int(_MAX_BATCHES * num_slots + num_prefilling * mean_samples))
     max_requests = limit / mean_samples

@@ -115,7 +115,8 @@ class Sessions:
         victim = record.cache.predict_eviction((1 - hit_ratio) * num_tokens, kv.max_cached_tokens)
         if victim is None:
             return False
-        if kv.kv_share * (record.backlog.decodes.decode_tokens + num_tokens) > kv.max_cached_tokens:
+        num_unshared = record.backlog.decodes.measure_unshared(demand.prefixes) * num_tokens
+        if record.backlog.prompt_kv_tokens + kv.kv_share * num_unshared > kv.max_cached_tokens:
             return True  # It would wait in the engine, where no cached turn can pass it.
         return self.starts_sessions(demand) and self._get_turns(record).may_return(victim, now)
 

@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from kvferry.router.estimates.lengths import Responses
+from kvferry.router.estimates.prefix_tree import Prefixes, PrefixTree
 from kvferry.router.estimates.stalls import Streams
 
 
@@ -21,6 +22,7 @@ class DecodeLoad:
         num_awaiting_prefill: The part of ``num_decodes`` that is still in a prefill queue. It has ``awaiting_tokens``.
         num_distant: The part of ``num_awaiting_prefill`` that will start only after the present responses have ended. It has
             ``distant_tokens``.
+        prompts: Those of ``num_decodes`` that can share KV. They would count ``shared_tokens`` more than once.
         responses: What is expected of ``num_decodes``, without the distant part.
         streams: The responses of ``num_decodes``.
         adapters: The number of flights that use each adapter there.
@@ -37,11 +39,31 @@ class DecodeLoad:
     awaiting_tokens: int = 0
     num_distant: float = 0.0
     distant_tokens: float = 0.0
+    prompts: PrefixTree = field(default_factory=PrefixTree)
+    shared_tokens: int = 0
     responses: Responses = field(default_factory=Responses)
     streams: Streams = field(default_factory=Streams)
     adapters: Counter[str] = field(default_factory=Counter)
     mirrored_decode_at: float = -math.inf
     freed_at: float = -math.inf
+
+    @property
+    def unique_fraction(self) -> float:
+        """The part of ``decode_tokens`` that is left if each shared prefix counts once."""
+        return 1 - self.shared_tokens / self.decode_tokens if self.shared_tokens else 1.0
+
+    def measure_unshared(self, prefixes: Prefixes) -> float:
+        """Return the fraction of a further prompt whose KV no request here has."""
+        return 1 - self.prompts.match(prefixes)
+
+    def add_prompt(self, count: int, prefixes: Prefixes, num_tokens: int) -> None:
+        """Add or remove the prompt of a flight. Without ``prefixes``, it shares no KV."""
+        self.decode_tokens += count * num_tokens
+        if not prefixes:
+            return
+        last_key, last_end = prefixes[-1]
+        num_own = self.prompts.add(prefixes, num_tokens) if count > 0 else self.prompts.remove(last_key)
+        self.shared_tokens += count * (round(last_end * num_tokens) - num_own)
 
     def predict_batch(self, mean_prompt_tokens: float) -> tuple[float, float]:
         """Return the requests with which a response that starts soon would share its steps, and their prompt tokens."""
@@ -67,18 +89,23 @@ class KvUsage:
     Attributes:
         capacity_tokens: The size of the engine's KV cache.
         max_cached_tokens: The size of its prefix cache or of its store's memory, whichever is larger. Infinity is unknown.
+        shares_prefixes: Its requests share the KV of their common prefixes. That takes one prefix cache for all of them.
         used_tokens: The KV of all running requests when the engine's metrics were last read, or None before that.
         unseen_tokens: By how much ``used_tokens`` exceeded the prompts of its flights, as by their output.
         sending_tokens: The prompts that it computes for other instances.
-        kv_share: The KV that a prompt token took in its last report. Shared prefixes and sliding windows make it less than 1.
+        kv_share: The KV that a prompt token took in its last report. Sliding windows make it less than 1, and so do
+            shared prefixes that the router does not see.
+        is_short_for_prompts: When requests last waited for room, the known prompts alone exceeded its capacity.
     """
 
     capacity_tokens: float = math.inf
     max_cached_tokens: float = math.inf
+    shares_prefixes: bool = False
     used_tokens: float | None = None
     unseen_tokens: float = 0.0
     sending_tokens: int = 0
     kv_share: float = 1.0
+    is_short_for_prompts: bool = False
 
 
 @dataclass(slots=True)

@@ -134,11 +134,16 @@ class Backlog:
         self.kv = KvUsage()
         self.handoffs = Handoffs()
 
+    @property
+    def prompt_kv_tokens(self) -> float:
+        """The KV that the prompts of all its responses need, whether they run or wait."""
+        return self.kv.kv_share * self.decodes.unique_fraction * self.decodes.decode_tokens
+
     def note_usage(self, used_tokens: float) -> None:
         """Compare the KV that the engine has in use with the prompts of its flights."""
         kv = self.kv
         decodes = self.decodes
-        kv.unseen_tokens = max(0.0, used_tokens - decodes.decode_tokens - kv.sending_tokens)
-        num_running = decodes.decode_tokens - decodes.awaiting_tokens
+        kv.unseen_tokens = max(0.0, used_tokens - decodes.unique_fraction * decodes.decode_tokens - kv.sending_tokens)
+        num_running = decodes.unique_fraction * (decodes.decode_tokens - decodes.awaiting_tokens)
         if used_tokens and num_running:
             kv.kv_share = min(1.0, used_tokens / num_running)

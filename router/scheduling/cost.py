@@ -110,6 +110,8 @@ class Pricing:
         decode = option.decode
         outlook = forecast.assess(decode)
         tpot, batch, mixing = self._streams.get(decode) or self.price_stream(decode, outlook)
+        if outlook.room_wait:  # Later requests will wait for the room that it takes.
+            batch += outlook.room_wait * decode.backlog.decodes.measure_unshared(forecast.demand.prefixes)
         stall, compute, copy, spreading = self._price_prefill(plan)
         missed = self._decode_hit and self._decode_hit - forecast.get_hit_ratio(decode)
         decode_copy = _DECODE_COPY_WEIGHT * self._cold_seconds * missed

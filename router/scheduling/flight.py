@@ -96,6 +96,7 @@ class Flight:
         self._response = forecast.response
         self.queued_seconds = _predict_queued_seconds(forecast, prediction.plan)
         self._slowdown = self.prefill.backlog.prefills.get_queue_scale(forecast.now)
+        self._shareable_prefixes = self.demand.prefixes if self.decode.backlog.kv.shares_prefixes else ()
         self._is_queued = True
         self._detached_until = -math.inf  # The predicted end of a prefill whose real end is not seen.
         self._distant_fraction = self._predict_distant_fraction()
@@ -325,7 +326,7 @@ class Flight:
         decodes.responses.add(count, self._response, self.demand.num_samples, self.num_tokens)
         if not decodes.num_decodes:  # Rounding errors must not outlast the batch.
             decodes.responses = Responses()
-        decodes.decode_tokens += count * self.num_tokens
+        decodes.add_prompt(count, self._shareable_prefixes, self.num_tokens)
         if self.is_mirrored:
             decodes.num_mirrored_decodes += count
             decodes.mirrored_tokens += count * self.num_tokens

@@ -292,7 +292,7 @@ class Forecast:
         num_samples = self.demand.num_samples
         length = self.response.num_tokens
         occupancy = measure_occupancy(record, profile)
-        prompt_kv = record.backlog.kv.kv_share * self.num_tokens
+        prompt_kv = record.backlog.kv.kv_share * decodes.measure_unshared(self.demand.prefixes) * self.num_tokens
         fill = occupancy.measure_fill(num_added * num_samples, num_added * (prompt_kv + num_samples * length / 2))
         own_context = num_samples * (self.num_tokens + length / 2)
         num_sequences = occupancy.num_sequences + num_added * num_samples

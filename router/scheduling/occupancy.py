@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from kvferry.router.estimates.engines import Profile
@@ -38,10 +39,21 @@ def measure_occupancy(record: Record, profile: Profile) -> Occupancy:
     return Occupancy(
         num_requests + responses.num_extra_samples,
         num_prompt_tokens + responses.extra_context_tokens + num_grown,
-        kv.kv_share * (num_held + kv.sending_tokens) + max(num_grown, kv.unseen_tokens),
-        record.batch.num_slots,
+        kv.kv_share * (decodes.unique_fraction * num_held + kv.sending_tokens) + max(num_grown, kv.unseen_tokens),
+        _find_max_sequences(record),
         min(kv.capacity_tokens, record.instance.max_tokens) or 1,
     )
+
+
+def _find_max_sequences(record: Record) -> float:
+    """Return the limit of an instance's batch, apart from its KV cache.
+
+    A measured limit assumes that requests are equally large. If prompts have filled the cache, their own sizes are more exact.
+    """
+    batch = record.batch
+    if record.backlog.kv.is_short_for_prompts and batch.max_size < math.inf:
+        return batch.max_size
+    return batch.num_slots
 
 
 def count_adapters(record: Record) -> float:

@@ -8,9 +8,9 @@ from dataclasses import replace
 from operator import itemgetter
 
 from kvferry.router.estimates.batch import BatchReport
-from kvferry.router.estimates.caches import Prefixes
 from kvferry.router.estimates.engines import Profile
 from kvferry.router.estimates.fits import FADE_SECONDS
+from kvferry.router.estimates.prefix_tree import Prefixes
 from kvferry.router.estimates.steps import learn_steps
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.records import Record
@@ -207,6 +207,7 @@ class Scheduler:
         if report.is_full:  # Flights that wait for room hold no KV, which would look like sharing.
             num_flights = decodes.num_decodes - decodes.num_awaiting_prefill + decodes.responses.num_extra_samples
             kv.kv_share = min(1.0, kv.kv_share * max(1.0, num_flights / max(1, report.num_running)))
+            kv.is_short_for_prompts = record.backlog.prompt_kv_tokens > kv.capacity_tokens
         if report.steps:
             learn_steps(self.get_profile(record.instance), record.backlog.speed, prefills, report.steps, now)
         if record.duty and kv.used_tokens is not None and (pool := self.pools.find(record)):

@@ -94,7 +94,7 @@ class Shortlists:
         decodes = record.backlog.decodes
         num_sequences = decodes.num_decodes + decodes.responses.num_extra_samples + decodes.num_foreign
         has_slot = num_sequences - decodes.num_distant < record.batch.num_slots
-        if not has_slot or decodes.decode_tokens >= record.backlog.kv.capacity_tokens:
+        if not has_slot or record.backlog.prompt_kv_tokens >= record.backlog.kv.capacity_tokens:
             return math.inf
         return (decodes.decode_tokens + self._mean_tokens * (num_sequences + decodes.num_foreign)) / record.num_ranks
 

@@ -11,7 +11,7 @@ class Terms(NamedTuple):
     Attributes:
         ttft: The request's own time to its first token, including any wait for room or for an adapter slot.
         tpot: Its own time per output token, at its price.
-        batch: The slower steps of the other responses on its decode instance.
+        batch: The slower steps of the other responses on its decode instance, and the wait of later ones if that is full.
         mixing: The stalls that await it there, or else the prefills that it keeps away.
         stall: The time for which its prefill stalls other responses.
         compute: The wait of later prompts behind its prefill.

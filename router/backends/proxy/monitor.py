@@ -333,6 +333,7 @@ class ProxyMonitor:
             record.num_ranks = len(self.rank_loads)
             record.backlog.kv.used_tokens = self.cache.usage * capacity_tokens
             record.backlog.kv.max_cached_tokens = self._measure_caches(capacity_tokens)
+            record.backlog.kv.shares_prefixes = self.has_prefix_cache and record.num_ranks == 1
         self._scheduler.report_engine_load(name, sum(num_requests), self._clock.now(), capacity_tokens)
 
     def _measure_caches(self, capacity_tokens: int) -> float:

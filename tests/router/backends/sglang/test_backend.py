@@ -206,6 +206,17 @@ async def test_routing_without_exact_prompt_tokens_is_counted_by_cause(info, fie
     assert [line.split('"')[1] for line in counted] == ([cause] if cause else [])
 
 
+@pytest.mark.parametrize(
+    ("num_ranks", "info", "shares_prefixes"), [(1, {}, True), (2, {}, False), (1, {"disable_radix_cache": True}, False)]
+)
+async def test_requests_share_kv_only_within_one_prefix_cache(num_ranks, info, shares_prefixes):
+    async with serve_pair(num_ranks=(num_ranks, 1), prefill_info=info) as (cluster, _, _):
+        records = cluster.router.backend.sglang.scheduler.registry.records.values()
+        (kv,) = (each.backlog.kv for each in records if each.instance.role.prefills)
+        await eventually(lambda: kv.used_tokens is not None, "the load is read", 60)
+        assert kv.shares_prefixes == shares_prefixes
+
+
 async def test_prefix_lookup_uses_the_lora_adapter_only_if_sglang_would_apply_it():
     cases = [
         ("/v1/chat/completions", {"model": "tiny:tuned"}, "tuned"),
