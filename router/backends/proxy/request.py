@@ -287,9 +287,10 @@ class ProxyRequest(ABC, Generic[B]):
         records = self._backend.registry.records
         record = records.get(pair.decode.name)
         # A last resort may have started since its last check. If it lacks the plug-in, it ignores the request for a trail.
-        is_last_resort = record is not None and not record.is_ready
-        if is_last_resort and (obstacle or any(each.instance.can_resume for each in records.values())):
-            return self._create_trail_recording()
+        if record is not None and not record.is_ready:
+            has_sidecar = record.instance.node is not None
+            if obstacle or has_sidecar or any(each.instance.can_resume for each in records.values()):
+                return self._create_trail_recording()
         return Recording(obstacle) if obstacle else TextRecording(call.body, self.dialect)
 
     def _create_trail_recording(self) -> Recording:
