@@ -6,6 +6,7 @@ Routers cannot wait for each other, so each one tries its suspects on its own sh
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import product
 from typing import NamedTuple
 
 from kvferry.router.fleet.registry import Registry
@@ -30,7 +31,8 @@ def separate(
         num_suspects: The suspects that are at a critical point, by instance.
         router: This router's index, and the number of routers.
     """
-    unusable = {*failures.prefills, *failures.decodes, *failures.excluded, *registry.ledger.find_suspended(demand.model, now)}
+    suspended = registry.ledger.find_suspended(demand.model, now)
+    unusable = {*failures.prefills, *failures.decodes, *failures.excluded, *suspended}
     prefills = _list_usable(registry, demand, 0, now) - unusable
     decodes = _list_usable(registry, demand, 1, now) - unusable
     sides = [prefills] if demand.is_prefill_only else [decodes] if demand.aggregated else [prefills, decodes]
@@ -40,7 +42,9 @@ def separate(
             allowed = {name for name in names if num_suspects.get(name, 0) <= max_suspects}
             excluded = registry.records.keys() - allowed
             keeps_sides = all(side & allowed for side in sides if side)
-            if keeps_sides and has_alternative(registry, demand, excluded):
+            pairs = product(prefills & allowed, decodes & allowed)
+            can_pair = not demand.needs_handoff or any(not (key in suspended or registry.is_blocked(key)) for key in pairs)
+            if keeps_sides and can_pair and has_alternative(registry, demand, excluded):
                 return Separation(excluded, is_complete=not max_suspects)
     return Separation(set(), is_complete=True)  # Only last resorts are left.
 

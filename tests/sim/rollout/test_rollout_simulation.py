@@ -66,6 +66,7 @@ def test_rollout_invariants_hold_while_a_trainer_updates_the_fleet(first, num_se
         pytest.param(1107841, id="a stream with an image reaches a new instance before its first check"),
         pytest.param(1112965, id="a plain stream reaches a new instance before its first check, and its peers differ"),
         pytest.param(8100451, id="a stream reaches a model's only instance before its first check"),
+        pytest.param(8101003, id="a suspect's share of the instances has only a suspended pair"),
         pytest.param(1108325, id="an abort names a request that an SGLang without the plug-in has got twice"),
         pytest.param(1108514, id="an instance exits just after it has aborted a request"),
         pytest.param(701444, id="a query precedes its request's first decode attempt"),
