@@ -101,6 +101,7 @@ def test_rollout_invariants_hold_on_plain_servers():
         pytest.param(2000383, id="a drained instance returns with the original weights"),
         pytest.param(4001819, id="vLLM begins to load weights before the router has judged the abort of its pause"),
         pytest.param(7000376, id="a hung engine runs a pause after its router has died"),
+        pytest.param(8101595, id="a repeated call replaces an update that is about to resume an instance"),
     ],
 )
 def test_rollout_invariants_hold_in_rarely_generated_updates(seed):

@@ -266,8 +266,9 @@ class WeightUpdater:
         running = {each.client.tag for each in monitors if not self._registry.is_engine_paused(each.client.name)}
         paused = [each for each in monitors if each.client.tag not in running and not self._must_stay_paused(order, each)]
         due = [each for each in paused if each.client.tag in order.held or not (order.is_done or each.client.name in resumed)]
-        if order.is_done:  # A hung engine may not have run its pause yet. It runs a resume after that.
-            due += [each for each in monitors if each.client.tag in order.held & running]
+        # A replaced update may have resumed these without a record. A hung engine may also not have run its pause yet.
+        held = [each for each in monitors if each.client.tag in order.held & running]
+        due += [each for each in held if order.is_done or each.weight_name == order.version]
         errors = await _run_each(due, partial(self._resume, order))
         for monitor in monitors:
             name = monitor.client.name
