@@ -37,7 +37,7 @@ SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, lo
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
 UNSTEADY += ("EntryTable.", "Selection.", "SparseContents.")
 # These fill and empty in turn. Their bounds have tests of their own.
-UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier", "CacheReplay._segments")
+UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier", "CacheReplay._tree")
 # These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
 UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
@@ -143,9 +143,9 @@ def test_cache_replay_keeps_only_the_segments_of_the_prompts_that_it_remembers()
         prefixes = [(key, (index + 1) / len(keys)) for index, key in enumerate(keys)]
         replay.add(prefixes, 100 * len(keys), 1e9, number)
     replay.forget(before=195)
-    assert measure([replay])["CacheReplay._segments"] == 1 + 2 * 4
+    assert measure([replay])["CacheReplay._tree"] == 1 + 2 * 4
     replay.forget(before=200)
-    assert not measure([replay])["CacheReplay._segments"]
+    assert not measure([replay])["CacheReplay._tree"]
 
 
 def test_sidecar_memory_stops_growing_once_its_bounded_histories_are_full(start_sidecar, monkeypatch):  # noqa: F811
