@@ -336,6 +336,8 @@ class Controller:
         shares = self._lanes.shares[entry]
         entry.num_waiting = shares.num_waiting * self.num_routers
         entry.max_backlog = self.limits.backlog_seconds
+        if entry.is_cold:
+            entry.crowded = self._sessions.find_crowded(entry.demand, now)
         entry.has_right_of_way = self.limits.has_headroom and shares.has_right_of_way(entry.tenant, now)
         if shares.num_tenants > 1 and (prediction := self._capacity.predict(entry.demand, now)):
             num_prefills = self._capacity.count_prefills(entry.demand)

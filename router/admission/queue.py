@@ -38,6 +38,7 @@ class Entry:
         is_cold: It has been deferred, because it must compute its conversation.
         is_resident: Its prefix is cached in memory. If that is evicted before its turn, it is deferred after all.
         cold_seconds: The time of its prefill without any hit. It must not change while it is queued.
+        crowded: The instances that had no room for its session when it was admitted.
     """
 
     demand: Demand
@@ -56,10 +57,13 @@ class Entry:
     is_cold: bool = False
     is_resident: bool = False
     cold_seconds: float = 0.0
+    crowded: frozenset[str] = frozenset()
 
     def complete(self, demand: Demand) -> Demand:
         """Return the demand of an admitted request, with what placement should know about its queue."""
         demand = demand.refresh_hits()
+        if self.crowded:
+            demand = replace(demand, crowded=self.crowded)
         if not (self.has_right_of_way or self.num_waiting):
             return demand
         return replace(demand, has_right_of_way=self.has_right_of_way, num_waiting=self.num_waiting, max_backlog=self.max_backlog)

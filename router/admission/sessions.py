@@ -97,7 +97,14 @@ class Sessions:
         """Return whether every instance is busy, and its cache has no room for a request beside those that need it."""
         if self._find_instance(demand) is None:
             return False
-        return all(each.load and self._lacks_room(demand, each, now) for each in self._capacity.list_prefills(demand))
+        return all(self._lacks_room(demand, each, now) for each in self._capacity.list_prefills(demand))
+
+    def find_crowded(self, demand: Demand, now: float) -> frozenset[str]:
+        """Return the instances that a new session should avoid, so that it takes the room for which it has waited."""
+        if not self.starts_sessions(demand):
+            return frozenset()
+        records = self._capacity.list_prefills(demand)
+        return frozenset(each.instance.name for each in records if self._lacks_room(demand, each, now))
 
     def starts_sessions(self, demand: Demand) -> bool:
         """Return whether most cold requests for a model are followed by further turns.
@@ -109,6 +116,8 @@ class Sessions:
         return self._get_turns(record).return_share.value * self._capacity.num_routers >= 1 / 2  # A turn can reach any router.
 
     def _lacks_room(self, demand: Demand, record: Record, now: float) -> bool:
+        if not record.load:
+            return False
         kv = record.backlog.kv
         num_tokens = self._count_tokens(demand, record)
         hit_ratio = record.cache.match(demand.prefixes, kv.max_cached_tokens)  # The hits of its lookup may be gone.

@@ -255,13 +255,15 @@ class Forecast:
         """Return the tokens that later requests will recompute because this prompt has taken their room in an instance's cache.
 
         An evicted prompt that is continued evicts as much again, and so on. If each is continued with probability p, that chain
-        has p / (1 - p) links, which are the odds.
+        has p / (1 - p) links, which are the odds. On a crowded instance, a whole session is lost too, because admission defers
+        the displaced one until nothing of it is cached.
         """
+        num_lost = self.num_tokens if record.instance.name in self.demand.crowded else 0.0
         reuse = self.profile.reuse
         eviction = self.predict_eviction(record) if reuse.has_seen_reuse else None
-        if eviction is None:
-            return 0.0
-        return eviction.num_tokens * reuse.estimate_odds(eviction.used_at, self.num_tokens, self.now)
+        if eviction is not None:
+            num_lost += eviction.num_tokens * reuse.estimate_odds(eviction.used_at, self.num_tokens, self.now)
+        return num_lost
 
     def predict_cold_seconds(self) -> float:
         """Return the time of the prefill on a typical instance that caches none of the prompt."""

@@ -85,10 +85,11 @@ class Shortlists:
         queue = backlog.prefills.busy_until - self._forecast.now
         return weight * self._seconds + (queue if queue > 0 else 1e-3 * record.load)
 
-    def _weigh_eviction(self, record: Record) -> tuple[float, float]:
-        """Rank an instance by how recently it has used what the prompt would evict, and then by its hit."""
+    def _weigh_eviction(self, record: Record) -> tuple[bool, float, float]:
+        """Rank an instance by whether it is crowded, by how recently it has used what the prompt would evict, and by its hit."""
+        is_crowded = record.instance.name in self._forecast.demand.crowded
         eviction = self._forecast.predict_eviction(record)
-        return eviction.used_at if eviction else -math.inf, -self._forecast.get_hit_ratio(record)
+        return is_crowded, eviction.used_at if eviction else -math.inf, -self._forecast.get_hit_ratio(record)
 
     def _weigh_batch(self, record: Record) -> float:
         decodes = record.backlog.decodes

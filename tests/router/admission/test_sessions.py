@@ -132,6 +132,29 @@ def test_idle_instance_takes_a_cold_request_at_once():
     assert instance.started_at[cold] == cold.arrived
 
 
+@pytest.mark.parametrize(("num_left", "crowded"), [(NUM_CACHED, {"i0"}), (2, set())])
+def test_placement_learns_where_a_cold_request_would_displace_a_session(num_left, crowded):
+    instance = Instance()
+    instance.end_sessions(num_left)
+    instance.run(4 * TICK_SECONDS)
+    cold = instance.send(deadline=instance.now + 4 * TICK_SECONDS)
+    instance.run(3 * TICK_SECONDS)
+    assert cold in instance.started_at
+    assert cold.complete(cold.demand).crowded == crowded
+
+
+@pytest.mark.parametrize("is_crowded", [False, True])
+def test_new_session_takes_the_instance_with_room_although_that_has_more_requests(is_crowded):
+    scheduler = create_pool([Role.BOTH] * 2)
+    rng = Random(0)
+    for name in ("i0", "i1", "i1", "i1"):
+        running = Demand("m", engine=VLLM, prompt_tokens=SESSION_TOKENS, only=name, aggregated=True)
+        scheduler.place(running, Failures(), 0.0, rng).first_token(0.1)
+    demand = Demand("m", engine=VLLM, prompt_tokens=SESSION_TOKENS, crowded=frozenset({"i0"} if is_crowded else ()))
+    flight = scheduler.place(demand, Failures(), 10.0, rng)
+    assert set(flight.pair.key) == ({"i1"} if is_crowded else {"i0"})
+
+
 def test_sessions_that_have_ended_are_not_protected():
     instance = Instance()
     instance.end_sessions(num_left=2)
