@@ -45,6 +45,12 @@ class Ratio:
             self._denominator = _RETENTION * self._denominator + denominator
             self.value = self._numerator / self._denominator
 
+    def credit(self, numerator: float) -> None:
+        """Add to the numerator of an earlier sample."""
+        if self._denominator > 0:
+            self._numerator += numerator
+            self.value = self._numerator / self._denominator
+
     def fade(self, retention: float) -> None:
         """Keep the value, but let the next sample weigh more."""
         self._numerator *= retention

@@ -172,6 +172,18 @@ def test_room_is_kept_only_if_waiting_several_pauses_costs_less_than_recomputing
     assert turns.return_share.value == pytest.approx(return_share, abs=0.05)
 
 
+def test_turns_count_as_single_requests_only_once_their_next_turns_are_overdue():
+    turns = Turns()
+    turns.add_end([(0, 1.0)], Turn(0.0, 1.0, SESSION_TOKENS, was_cold=True))
+    turns.add_arrival([(0, 1.0)], refill_seconds=30.0, now=2.0)
+    assert turns.return_share.value == 1
+    for number in range(1, 4):
+        turns.add_end([(number, 1.0)], Turn(0.0, 3.0, SESSION_TOKENS, was_cold=True))
+    assert turns.return_share.value == 1
+    turns.add_end([(0, 1.0)], Turn(2.0, 10.0, SESSION_TOKENS, was_cold=False))
+    assert turns.return_share.value == pytest.approx(1 / 4, abs=0.01)
+
+
 def test_short_prompt_passes_a_deferred_one():
     instance = Instance()
     cold = instance.send()
