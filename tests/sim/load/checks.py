@@ -184,6 +184,9 @@ def _check_weights(world, model, requests):
         return
     # In the same instant in which one tenant's queue empties, the other can take all the room that is left.
     contested = [each for each in contested if each.dispatched_at < min(last_dispatches.values())]
+    # A tenant that holds its share of the decode slots is passed over, however few prompt tokens it has had.
+    filling = [each for each in requests if each.client.tenant in tenants and _fills_share_of_slots(world, model, each.client)]
+    contested = [each for each in contested if not _is_any_running(filling, each.dispatched_at)]
     if len(contested) < _MIN_CONTESTED_REQUESTS:
         return
     world.totals["contests"] += 1
@@ -195,6 +198,18 @@ def _check_weights(world, model, requests):
         max_cost = max(max_cost, cost)
     if max(shares.values()) > _MAX_SHARE_ERROR * (min(shares.values()) + len(world.routers) * max_cost):
         world.report(f"unfair: the tokens per unit of weight are {shares}")
+
+
+def _fills_share_of_slots(world, model, client):
+    """Return whether the samples of one request take all the decode slots that are due to its tenant beside its rival."""
+    weights = {tenant: world.plan.weights.get(tenant, 1) for tenant in (HEAVY_TENANT, RIVAL_TENANT)}
+    share = weights[client.tenant] / sum(weights.values())
+    num_slots = model.max_batch * (len(model.pods) - model.count_pods("prefill"))
+    return client.num_samples > 1 and client.num_samples >= share * num_slots
+
+
+def _is_any_running(requests, time):
+    return any(each.dispatched_at < time < each.ended_at for each in requests)
 
 
 def _check_spares(world, model):
