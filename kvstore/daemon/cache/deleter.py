@@ -33,9 +33,9 @@ class Deleter:
     deletions: Deletions = field(default_factory=Deletions)
 
     def answer_delete(self, message: bytes, respond: Callable[[bytes], None]) -> bool:
-        """Do :meth:`delete_values` for an encoded request. Return False if that has to wait for a disk, a reader or a pin."""
+        """Do :meth:`delete_values` for an encoded request. Return False if a disk, a reader, a pin or a sweep is in the way."""
         storage = self.gate.order.storage
-        if self.disk is not None or self.gate.evictions or (storage is not None and storage.may_have_to_save):
+        if self.disk is not None or not self.gate.is_swept or (storage is not None and storage.may_have_to_save):
             return False
 
         def commit(response: bytes, heads: list[BlockKey]) -> None:
@@ -48,7 +48,7 @@ class Deleter:
     async def delete_values(self, request: DeleteValues) -> DeletedValues:
         """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""
         heads = request.keys
-        found = bytes(self.gate.probe(heads))
+        found = bytes(self.gate.probe_live(heads))
         if request.if_stored and not any(found[:1]):
             return DeletedValues(found, is_done=False)
         with suppress(OverloadedError):

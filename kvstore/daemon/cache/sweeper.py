@@ -99,6 +99,7 @@ class Sweeper:
 
     @essential("the removal of erased blocks from memory")
     async def _apply_floors(self, cutoffs: Cutoffs) -> None:
+        version = self._order.floors.version
         if all(floor.scope.marker for floor in cutoffs):
             await asyncio.sleep(_BATCH_SECONDS)  # The remove_all of this sidecar's own client evicts its values sooner.
         for floor in cutoffs:
@@ -106,6 +107,7 @@ class Sweeper:
                 await self._apply_floor(store, floor)
             self._eraser.finish(floor)
             self._changed.set()  # Blocks that were in use are retried like deleted ones.
+        self._gate.swept_version = version
 
     async def _apply_floor(self, store: Store, floor: Floor) -> None:
         scope = floor.scope

@@ -90,6 +90,7 @@ class Gate:
         exchange: Shares ``order`` with peers. It is None outside a sidecar.
         gates: The gates of all of the sidecar's pools that cache blocks.
         evictions: The tasks that are evicting the values of a ``remove_all`` in the background.
+        swept_version: The version of the floors whose dead blocks the sweep has removed from memory.
     """
 
     def __init__(self, state: PoolState, order: Order) -> None:
@@ -99,6 +100,7 @@ class Gate:
         self.exchange: Exchange | None = None
         self.gates = [self]
         self.evictions: set[asyncio.Task[None]] = set()
+        self.swept_version = 0
         self.state = state
         self._named_store: Store | None = None
         self._format_name = ""
@@ -119,6 +121,11 @@ class Gate:
         """Whether the sidecar may have missed changes to values, after a pause such as SIGSTOP."""
         return self.exchange is not None and self.exchange.was_frozen
 
+    @property
+    def is_swept(self) -> bool:
+        """Whether the sweep has applied every floor to the pool's memory."""
+        return self.swept_version == self.order.floors.version
+
     def may_have(self, head: BlockKey) -> bool:
         """Return whether an entry that a client stored with ``put_value`` may be on this pool's disk, now or later.
 
@@ -138,6 +145,19 @@ class Gate:
         disk = (self.disk.index() if self.disk else None) or ()
         found = self.state.last_generation.store.find(keys)
         return [block is not None or key in disk for key, block in zip(keys, found, strict=True)]
+
+    def probe_live(self, heads: Sequence[BlockKey]) -> list[bool]:
+        """Do :meth:`probe` for values, but leave out the dead ones that the sweeps have yet to remove."""
+        store = self.state.last_generation.store
+        found = self.probe(heads)
+        dead = set(self.select_dead(heads))
+        live = []
+        for head, is_stored, block in zip(heads, found, store.find(heads), strict=True):
+            if is_stored and block is None and self.disk is not None:
+                live.append(self.disk.may_have(head, self.order.floors.find_stamp(store.weights, NO_TENANT, head)))
+            else:
+                live.append(is_stored and head not in dead)
+        return live
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Do :meth:`stamp_puts` for one value, unless the pool has not cached its first block, ``block``."""

@@ -277,6 +277,33 @@ def test_values_are_gone_for_every_call_before_remove_all_has_evicted_them(start
     wait_until(lambda: not sidecar.status("store0").pool.cached)
 
 
+@pytest.mark.parametrize("tier", ["memory", "disk"])
+def test_remove_misses_a_value_of_a_peers_remove_all_before_the_sweep(join, start_sidecar, open_mooncake, monkeypatch, tier):
+    async def never_sweep(*_):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("kvferry.kvstore.daemon.cache.sweeper.Sweeper._apply_floor", never_sweep)
+    monkeypatch.setattr("kvferry.kvstore.daemon.tiers.disk.DiskTier._sweep", never_sweep)
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.service._FLUSH_SECONDS", 0.01)
+    holder = join("a") if tier == "disk" else start_sidecar(node="a")
+    store = open_mooncake(holder)
+    assert store.put_batch(["removed", "put again"], [OLD] * 2) == 0
+    if tier == "disk":
+        store.close()
+        holder.stop()
+        holder.start()
+        store = open_mooncake(holder)
+        assert store.remove("absent", force=True) == -704  # A session's first remove looks the value up, which evicts a dead one.
+    remover = open_mooncake(start_sidecar(node="b"))
+    wait_until(lambda: remover.is_exist("put again") == 1)
+    remover.remove_all(force=True)
+    if tier == "memory":
+        wait_until(lambda: not holder.node.order.storage.may_have_to_save)  # The native core may then answer a remove.
+    assert store.remove("removed", force=True) == -704
+    assert store.put("put again", NEW) == 0
+    assert store.remove("put again", force=True) == 0
+
+
 def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, open_mooncake, monkeypatch):
     here = join("a")
     frozen = join("b")
