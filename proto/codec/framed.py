@@ -14,6 +14,7 @@ import asyncio
 import json
 import logging
 import math
+import os
 import socket
 import struct
 import time
@@ -44,6 +45,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.shared import read_error, write_error
 from kvferry.proto.codec.spans import continue_trace
+from kvferry.transfer.exchange.loop import ChannelLoop
 
 __all__ = ["RANK_SOCKET", "FramedChannel", "has_tag", "serve_framed"]
 
@@ -422,13 +424,19 @@ class _Served(_Frames):
         self._connections = connections
         self._places = {method.method: Places(method.method) for method in _CONTEXT_METHODS.values()}
         self._cancellable: dict[int, asyncio.Task[None]] = {}
+        self._fd = -1
         self.tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._connections.add(self)
+        if isinstance(loop := asyncio.get_running_loop(), ChannelLoop):
+            self._fd = transport.get_extra_info("socket").fileno()
+            loop.add_idle_reader(self._fd, self._read_at_once)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if isinstance(loop := asyncio.get_running_loop(), ChannelLoop):
+            loop.remove_idle_reader(self._fd)
         self._connections.discard(self)
         for task in self.tasks:
             task.cancel()
@@ -442,6 +450,16 @@ class _Served(_Frames):
 
     def resume_writing(self) -> None:
         self.transport.resume_reading()
+
+    def _read_at_once(self) -> bool:
+        """Read the socket and serve its frames. Return False if it has ended or failed, which the transport then finds."""
+        try:
+            nbytes = 0 if self.transport.is_closing() else os.readv(self._fd, (self._received,))
+        except OSError:
+            return False
+        if nbytes:
+            self.buffer_updated(nbytes)
+        return nbytes > 0
 
     def _start(self, number: int, tag: int, payload: bytes) -> None:
         # A shortcut must not overtake an earlier call whose task has yet to start.

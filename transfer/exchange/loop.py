@@ -1,7 +1,7 @@
-"""An event loop that reads hand-off channels as soon as it wakes up.
+"""An event loop that reads hand-off channels and clients' calls as soon as it wakes up.
 
 A sidecar sleeps between the messages of a hand-off, and wakes with cold caches. asyncio's way from the selector to a callback
-then takes about as long as the wake-up itself, three times for each hand-off. Everything but the channels still takes that way.
+then takes about as long as the wake-up itself, three times for each hand-off. Everything else still takes that way.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ class ChannelLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self._urgent_readers: dict[int, Callable[[], object]] = {}
-        super().__init__(_Selector(self._urgent_readers, self.call_exception_handler))
+        self._idle_readers: dict[int, Callable[[], bool]] = {}
+        super().__init__(_Selector(self._urgent_readers, self._idle_readers, self.call_exception_handler))
 
     def add_urgent_reader(self, fd: int, callback: Callable[[], object]) -> None:
         """Do ``add_reader``, but call ``callback`` ahead of the loop's other work, and without its caller's context variables."""
@@ -36,25 +37,47 @@ class ChannelLoop(asyncio.SelectorEventLoop):
         self._urgent_readers.pop(fd, None)
         return super().remove_reader(fd)
 
+    def add_idle_reader(self, fd: int, read: Callable[[], bool]) -> None:
+        """Let ``read`` stand in for the reader of a transport's socket whenever the loop has no other work.
+
+        It thus never overtakes a callback. If it returns False, the transport reads as usual. Call :meth:`remove_idle_reader`
+        before the socket is closed.
+        """
+        self._idle_readers[fd] = read
+
+    def remove_idle_reader(self, fd: int) -> None:
+        del self._idle_readers[fd]
+
 
 class _Selector(selectors.EpollSelector):
-    """Calls the ``readers`` of the descriptors that are only readable, and returns all other events."""
+    """Calls the urgent and idle readers of the descriptors that are only readable, and returns all other events."""
 
-    def __init__(self, readers: dict[int, Callable[[], object]], on_error: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(
+        self,
+        urgent_readers: dict[int, Callable[[], object]],
+        idle_readers: dict[int, Callable[[], bool]],
+        on_error: Callable[[dict[str, Any]], None],
+    ) -> None:
         super().__init__()
-        self._readers = readers
+        self._urgent_readers = urgent_readers
+        self._idle_readers = idle_readers
         self._on_error = on_error
         self._epoll = select.epoll.fromfd(os.dup(self.fileno()))
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        is_idle = timeout is None or timeout > 0
         ready = []
-        for fd, events in self._epoll.poll(timeout if timeout is None else max(0, timeout)):
-            if events == select.EPOLLIN and (read := self._readers.get(fd)) is not None:
-                try:
+        for fd, events in self._epoll.poll(timeout if is_idle else 0):
+            try:
+                if events == select.EPOLLIN and (read := self._urgent_readers.get(fd)) is not None:
                     read()
-                except Exception as error:  # noqa: BLE001 - the loop reports it, like that of any callback
-                    self._on_error({"message": f"Exception in callback {read!r}", "exception": error})
-            elif (key := self.get_map().get(fd)) is not None:
+                    continue
+                if events == select.EPOLLIN and is_idle and (read := self._idle_readers.get(fd)) is not None and read():
+                    continue
+            except Exception as error:  # noqa: BLE001 - the loop reports it, like that of any callback
+                self._on_error({"message": f"Exception in the reader of descriptor {fd}", "exception": error})
+                continue
+            if (key := self.get_map().get(fd)) is not None:
                 # An error or a hang-up counts as both.
                 mask = (selectors.EVENT_READ if events & _READABLE else 0) | (selectors.EVENT_WRITE if events & _WRITABLE else 0)
                 ready.append((key, mask & key.events))

@@ -60,6 +60,38 @@ def test_descriptor_of_a_closed_channel_serves_an_ordinary_stream():
     run(main())
 
 
+def test_idle_reader_stands_in_for_a_transport_but_overtakes_no_callback():
+    async def main():
+        loop = asyncio.get_running_loop()
+        events = asyncio.Queue()
+
+        class Protocol(asyncio.Protocol):
+            def data_received(self, data):
+                events.put_nowait(("transport", data))
+
+        def read():
+            if ours.recv(1, socket.MSG_PEEK) == b"?":
+                return False
+            events.put_nowait(("reader", ours.recv(1)))
+            return True
+
+        ours, theirs = socket.socketpair()
+        with theirs:
+            transport, _ = await loop.create_unix_connection(Protocol, sock=ours)
+            loop.add_idle_reader(ours.fileno(), read)
+            theirs.sendall(b"a")
+            assert await events.get() == ("reader", b"a")
+            theirs.sendall(b"?")
+            assert await events.get() == ("transport", b"?")
+            loop.call_soon(events.put_nowait, "callback")
+            theirs.sendall(b"b")
+            assert [await events.get(), await events.get()] == ["callback", ("transport", b"b")]
+            loop.remove_idle_reader(ours.fileno())
+            transport.close()
+
+    run(main())
+
+
 def test_failing_reader_is_reported_and_the_loop_goes_on():
     async def main():
         loop = asyncio.get_running_loop()

@@ -7,6 +7,7 @@ from kvferry import errors
 from kvferry.control import Extend, Lease
 from kvferry.proto.codec import api, framed, rpc
 from kvferry.proto.codec.framed import FramedChannel, serve_framed
+from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.workers.session.attachment import SidecarChannel
 
 
@@ -37,6 +38,15 @@ async def test_failed_rpc_does_not_affect_others_but_a_closed_connection_fails_t
                 with pytest.raises(errors.PeerUnavailableError):
                     await ended
     assert not [*tmp_path.iterdir()]
+
+
+def test_sidecars_loop_serves_the_same_calls_and_forgets_a_closed_connection(tmp_path):
+    with asyncio.Runner(loop_factory=ChannelLoop) as runner:
+        for _ in range(2):  # The second round gets the same descriptors.
+            runner.run(test_failed_rpc_does_not_affect_others_but_a_closed_connection_fails_them_all(tmp_path))
+            runner.run(test_one_way_call_runs_in_order_without_a_response(tmp_path))
+        runner.run(asyncio.sleep(0))
+        assert not runner.get_loop()._idle_readers
 
 
 async def test_one_way_call_runs_in_order_without_a_response(tmp_path):
