@@ -8,6 +8,7 @@ from kvferry.native import core
 _pool = getattr(core, "pool", None)
 
 IS_AVAILABLE = _pool is not None
+EntryTable = getattr(_pool, "EntryTable", None)
 KeyMap = getattr(_pool, "KeyMap", None)
 Match = getattr(_pool, "Match", None)
 Ranking = getattr(_pool, "Ranking", None)

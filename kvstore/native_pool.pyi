@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.directory import entry_table
 from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.order.changes import ChangeLog
 from kvferry.kvstore.pool import key_map
@@ -48,6 +49,9 @@ def scatter_values(
     targets: Sequence[tuple[int, int, Sequence[npt.NDArray[np.uint8]]]],
     /,
 ) -> None: ...
+
+class EntryTable(entry_table.EntryTable):
+    def __init__(self, num_buckets: int, /) -> None: ...
 
 class KeyMap(key_map.KeyMap):
     def __init__(self, value_bytes: int, /) -> None: ...

@@ -16,6 +16,7 @@ from itertools import pairwise
 import numpy as np
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore import native_pool
 
 NUM_TAGS = 1 << 16
 # With 100 million entries, an insertion moves 25 KB on average.
@@ -29,7 +30,10 @@ _NO_TAGS: frozenset[int] = frozenset()
 
 
 class EntryTable:
-    """Maps each block key to a set of tags below NUM_TAGS, in about 10 bytes for each pair."""
+    """Maps each block key to a set of tags below NUM_TAGS, in about 10 bytes for each pair.
+
+    This is the pure-Python fallback; use :func:`create_entry_table`.
+    """
 
     def __init__(self) -> None:
         self._buckets: dict[int, array[int]] = {}
@@ -109,7 +113,7 @@ class EntryTable:
         found, counts = np.unique(np.concatenate(removed), return_counts=True)
         return dict(zip(found.tolist(), counts.tolist(), strict=True))
 
-    def count_by_tag(self) -> Counter[int]:
+    def count_by_tag(self) -> dict[int, int]:
         """Return each tag's number of entries. Raises AssertionError if a bucket is not sorted. O(entries)."""
         counts: Counter[int] = Counter()
         for bucket in self._buckets.values():
@@ -117,6 +121,10 @@ class EntryTable:
                 raise AssertionError("a bucket's entries must be distinct and sorted")
             counts.update(entry % NUM_TAGS for entry in bucket)
         return counts
+
+
+def create_entry_table() -> EntryTable:
+    return native_pool.EntryTable(_NUM_BUCKETS) if native_pool.IS_AVAILABLE else EntryTable()
 
 
 def _hash(keys: Sequence[BlockKey]) -> Iterator[tuple[int, int]]:

@@ -20,7 +20,7 @@ import numpy as np
 
 from kvferry.errors import OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.kvstore.directory.entry_table import NUM_TAGS, EntryTable
+from kvferry.kvstore.directory.entry_table import NUM_TAGS, create_entry_table
 from kvferry.types import NodeAddress
 
 __all__ = [
@@ -183,7 +183,7 @@ class Placements:
     """The inventories of all nodes, indexed by block key."""
 
     def __init__(self) -> None:
-        self._table = EntryTable()
+        self._table = create_entry_table()
         self._inventories: dict[NodeAddress, _Inventory] = {}
         self._valid: dict[int, _Inventory] = {}
         self._sparse: set[int] = set()
@@ -257,7 +257,7 @@ class Placements:
     def check_invariants(self) -> None:
         """Raise AssertionError if the key index disagrees with the inventories. O(placements)."""
         valid = Counter({tag: inventory.num_keys for tag, inventory in self._valid.items()})
-        if self._table.count_by_tag() != valid + Counter(self._num_stale):
+        if Counter(self._table.count_by_tag()) != valid + Counter(self._num_stale):
             raise AssertionError("each tag must have as many entries as its inventory has keys")
         if self._num_valid != valid.total():
             raise AssertionError("the placement count must match the index")

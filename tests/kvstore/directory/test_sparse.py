@@ -279,9 +279,10 @@ async def test_resync_handles_only_the_keys_that_it_reports(embedded):
 
 
 @pytest.mark.slow
-def test_embedded_directory_takes_16_bytes_for_an_entry_and_frees_them_in_bounded_steps(monkeypatch):
+def test_fallback_directory_takes_16_bytes_for_an_entry_and_frees_them_in_bounded_steps(monkeypatch):
     """The buckets are scaled down with the entries, so that their fixed cost has the share that it has with 3 million."""
     monkeypatch.setattr(entry_table, "_NUM_BUCKETS", 256)
+    monkeypatch.setattr(placements, "create_entry_table", entry_table.EntryTable)
     index = placements.Placements()
     reports = [InventoryReport(node("a").address, tuple(draw_keys(number, 1000))) for number in range(50)]
     tracemalloc.start()
