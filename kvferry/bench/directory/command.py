@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import itertools
 import json
@@ -254,7 +255,11 @@ async def _wait_until_ready(directory: Directory, seconds: float) -> None:
 
 
 def _read_rss(process: int) -> int:
-    gc.collect()
+    while gc.collect():  # A pool takes more than one pass.
+        pass
+    # The embedded directory would otherwise reuse, or cause the release of, memory that this process has freed.
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
     found = re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{process}/status").read_text())
     return int(found[1]) * 1024 if found else 0
 

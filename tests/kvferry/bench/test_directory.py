@@ -35,6 +35,15 @@ def test_json_output_has_a_row_for_each_measurement() -> None:
 
 
 @pytest.mark.slow
+def test_embedded_directorys_memory_is_not_hidden_by_what_the_benchmark_has_freed() -> None:
+    """One block in 16 has an entry of 8 bytes."""
+    done = run("--blocks=200000", "--nodes=1", "--against=embedded")
+    assert done.returncode == 0, done.stderr
+    (row,) = json.loads(done.stdout)["rows"]
+    assert 0.5 < row["bytes_per_block"] < 16
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 def test_a_block_takes_less_than_16_bytes_in_redis() -> None:
     """Keys of 16 bytes, one node each. The 65,536 hashes that they are packed in weigh something too, so it takes many blocks."""
