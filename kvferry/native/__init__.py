@@ -7,7 +7,7 @@ Sources                                   Job                                   
 ========================================  ==================================================  ===============================
 ``endpoint``, ``shm``, ``tcp``, ``rdma``  Move KV over links, on the threads of ``common``    ``kvferry.transfer.native``
 ``doorbell``                              The ring between an engine and its sidecar          ``kvferry.transfer.native``
-``pool``                                  A pool's per-block state, and lookups of values     ``kvferry.kvstore.native_pool``
+``pool``                                  Per-block state, values and the directory's entries ``kvferry.kvstore.native_pool``
 ``relay``                                 Forward streams from engines to clients             ``kvferry.router.native``
 ``prompts``                               Scan JSON bodies, and compare their prompts         ``kvferry.router.native``
 ``prompts/hashing.hpp``                   Hash tokens into block keys                         ``kvferry.common.prefixes``
