@@ -1,4 +1,4 @@
-# Type stubs for kvferry/native/bindings/pool.cpp. The headers in kvferry/native/pool document the operations.
+# Type stubs for kvferry/native/bindings/pool.cpp and directory.cpp. The headers in kvferry/native/pool document the operations.
 # States, pins and removals are passed as indexes into the tuples of kvstore/pool/native/views.py.
 
 from collections.abc import Iterable, Sequence

@@ -16,7 +16,7 @@ from kvferry.types import NodeAddress
 
 __all__ = ["Inventory"]
 
-# The maximum number of keys in one report. Applying that many takes up to 1 ms in the embedded directory, and 15 ms across
+# The maximum number of keys in one report. Applying that many takes 1 to 3 ms in the embedded directory, and 15 ms across
 # 16 Lua scripts in Redis.
 _MAX_KEYS = 1024
 

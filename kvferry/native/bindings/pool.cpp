@@ -1,8 +1,8 @@
 // The submodule `pool`, with the per-block state of the sidecar's pools. kvstore/native_pool.pyi describes it.
+#include "bindings/keys.hpp"
 #include "bindings/support.hpp"
 #include "common/copying.hpp"
 #include "pool/adaptive.hpp"
-#include "pool/entry_table.hpp"
 #include "pool/table.hpp"
 #include "pool/value_messages.hpp"
 #include "pool/values.hpp"
@@ -11,38 +11,10 @@ namespace kvferry::bindings {
 namespace {
 
 using namespace pool;
-using Object = nb::handle;
+using namespace keys;
 using Name = const std::string&;
 
-std::string_view read_bytes(Object bytes) {
-#ifndef Py_LIMITED_API
-    if (PyBytes_CheckExact(bytes.ptr())) return {PyBytes_AS_STRING(bytes.ptr()), static_cast<size_t>(Py_SIZE(bytes.ptr()))};
-#endif
-    char* data;
-    Py_ssize_t size;
-    if (PyBytes_AsStringAndSize(bytes.ptr(), &data, &size)) throw nb::python_error();
-    return {data, static_cast<size_t>(size)};
-}
-
-Key read_key(Object key, bool is_stored = false) { return to_key(read_bytes(key), is_stored); }
 std::optional<Key> read_parent(Object key) { return key.is_none() ? std::optional<Key>() : read_key(key, true); }
-
-template <typename Read>
-auto read_all(Object items, Read read) {
-    std::vector<decltype(read(items))> result;
-    auto read_each = [&](const auto& sequence) {
-        result.resize(sequence.size());
-        auto next = result.begin();
-        for (Object item : sequence) *next++ = read(item);
-    };
-    if (nb::isinstance<nb::list>(items)) read_each(nb::borrow<nb::list>(items));
-    else read_each(nb::tuple(items));
-    return result;
-}
-
-Keys read_keys(Object keys, bool is_stored = false) {
-    return read_all(keys, [&](Object key) { return read_key(key, is_stored); });
-}
 
 Id to_id(const Table& table, int64_t block) {
     if (block < 0 || block >= table.size) throw nb::index_error("the block is outside the pool");
@@ -68,14 +40,6 @@ nb::object write_key(const Key& key) { return write_bytes(to_bytes(key)); }
 nb::object write_id(Id id) { return id ? nb::steal(PyLong_FromLong(id - 1)) : nb::none(); }
 nb::object write_key_of(const Table& table, Id node) { return node ? write_key(table.tree.get_key(node)) : nb::none(); }
 
-template <typename Items, typename Write>
-nb::object write_all(const Items& items, Write write) {
-    nb::object list = nb::steal(PyList_New(items.size()));
-    if (!list.is_valid()) throw nb::python_error();
-    for (size_t index = 0; index < items.size(); ++index) PyList_SetItem(list.ptr(), index, write(items[index]).release().ptr());
-    return list;
-}
-
 nb::object write_ids(const Ids& ids) { return write_all(ids, write_id); }
 nb::object write_keys(const Keys& keys) { return write_all(keys, write_key); }
 
@@ -93,59 +57,6 @@ struct Match {
     Keys keys;
     Ids ids;
 };
-
-nb::dict write_counts(const std::map<NodeTag, size_t>& counts) {
-    nb::dict result;
-    for (const auto& [tag, count] : counts) result[nb::int_(tag)] = count;
-    return result;
-}
-
-// Applies `change` to each key, and returns the keys for which it returned true.
-template <bool (EntryTable::*change)(const Key&, NodeTag)>
-nb::list change_entries(EntryTable& table, nb::iterable keys, NodeTag tag) {
-    nb::list changed;
-    for (Object key : keys)
-        if ((table.*change)(read_key(key), tag)) changed.append(key);
-    return changed;
-}
-
-nb::object find_tags(const EntryTable& table, Object keys) {
-    std::map<std::vector<NodeTag>, nb::object> known;
-    std::vector<NodeTag> tags;
-    return write_all(read_keys(keys), [&](const Key& key) {
-        table.find(key, tags);
-        nb::object& found = known[tags];
-        if (!found.is_valid()) found = nb::steal(PyFrozenSet_New(nb::cast(tags).ptr()));
-        if (!found.is_valid()) throw nb::python_error();
-        return found;
-    });
-}
-
-bool has_other_tag(const EntryTable& table, Object keys, std::optional<NodeTag> own) {
-    std::vector<NodeTag> tags;
-    for (const Key& key : read_keys(keys)) {
-        table.find(key, tags);
-        if (tags.size() > 1 || (!tags.empty() && tags[0] != own)) return true;
-    }
-    return false;
-}
-
-[[gnu::cold]] void bind_entry_table(nb::module_& m) {
-    nb::class_<EntryTable>(m, "EntryTable")
-        .def("__init__", [](EntryTable* self, size_t num_buckets) {
-            require(num_buckets > 0, "a table needs a bucket");
-            new (self) EntryTable(num_buckets);
-        })
-        .def("__sizeof__", &EntryTable::count_bytes)
-        .def("add", &change_entries<&EntryTable::add>)
-        .def("remove", &change_entries<&EntryTable::remove>)
-        .def("find", &find_tags)
-        .def("has_other_tag", &has_other_tag, "keys"_a, "tag"_a.none())
-        .def("sweep", [](EntryTable& table, const std::vector<NodeTag>& tags, size_t max_entries) {
-            return write_counts(table.sweep(tags, max_entries));
-        })
-        .def("count_by_tag", [](const EntryTable& table) { return write_counts(table.count_by_tag()); });
-}
 
 [[gnu::cold]] void bind_key_map(nb::module_& m) {
     nb::class_<KeyMap>(m, "KeyMap")
@@ -751,7 +662,6 @@ void bind_pool(nb::module_& parent) {
     });
     table.def("grow", &Table::grow);
     bind_key_map(m);
-    bind_entry_table(m);
     bind_policies(m, table);
     bind_fields(table);
     bind_lookups(m, table);
