@@ -139,7 +139,7 @@ async def _serve_admin(router: Router, address: str, stack: AsyncExitStack) -> N
     server = await rpc.new_server([create_grpc_handlers(router.admin, router.authenticator)])
     router.admin.grpc_address = rpc.bind(server, address, flag="--admin-listen")
     await server.start()
-    stack.push_async_callback(server.stop, _STOP_SECONDS)
+    stack.push_async_callback(rpc.stop, server, _STOP_SECONDS)
     log.info("admin API on %s", router.admin.grpc_address)
 
 
@@ -159,7 +159,7 @@ async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Direct
     server = await rpc.new_server([DirectoryService(directory).handlers()])
     target = rpc.bind(server, config.directory_listen, flag="--directory-listen")
     await server.start()
-    stack.push_async_callback(server.stop, _STOP_SECONDS)
+    stack.push_async_callback(rpc.stop, server, _STOP_SECONDS)
     log.info("directory on %s", target)
     return directory
 

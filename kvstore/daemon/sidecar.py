@@ -173,7 +173,7 @@ class Sidecar:
             node.control = rpc.bind(server, config.listen, config.advertise, flag="--listen")
             self._ordering.exchange.control = node.control
             await server.start()
-            self._servers.push_async_callback(server.stop, _STOP_SECONDS)
+            self._servers.push_async_callback(rpc.stop, server, _STOP_SECONDS)
             fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
             log.info("ready for an engine to attach: %s", fields)
             async with self._group:
@@ -351,7 +351,7 @@ class Sidecar:
         server = await rpc.new_server([attachment, local, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
-        self._servers.push_async_callback(server.stop, _STOP_SECONDS)
+        self._servers.push_async_callback(rpc.stop, server, _STOP_SECONDS)
         return handlers
 
     async def _list_pools(self, request: ListPools, _: rpc.Call) -> PoolList:

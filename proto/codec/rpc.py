@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import grpc
 import grpc.aio
@@ -47,6 +47,7 @@ __all__ = [
     "get_timeout",
     "new_server",
     "serve",
+    "stop",
     "stream",
     "with_route",
 ]
@@ -88,6 +89,8 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
 _MAX_CONNECTION_AGE_MS = 300_000
 # Where connections are limited, one that never completes its handshake must not count for gRPC's default of two minutes.
 _HANDSHAKE_MS = 10_000
+# A stopped server waits this long for its cancelled handlers to clean up.
+_CLEANUP_SECONDS = 0.5
 
 STREAM_SECONDS = 60.0
 """How long a stream of calls lasts. A caller is authorized only when it opens one."""
@@ -95,6 +98,7 @@ STREAM_SECONDS = 60.0
 ROUTE_KEY = "kvferry-route-bin"
 _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
 _guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
+_handler_tasks: WeakKeyDictionary[grpc.aio.Server, WeakSet[asyncio.Task[Any]]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,9 +277,10 @@ async def new_server(
     limits = [("grpc.max_allowed_incoming_connections", max_connections), ("grpc.server_handshake_timeout_ms", _HANDSHAKE_MS)]
     server = grpc.aio.server(options=(*_OPTIONS, *renewal, *(limits if max_connections else ())))
     guard = _guards[server] = Guard()
+    tasks = _handler_tasks[server] = WeakSet()
     names = [reflection.SERVICE_NAME, health.SERVICE_NAME]
     for service in services:
-        handlers = {rpc.method: serve(rpc, handler, refused, guard) for rpc, handler in service}
+        handlers = {rpc.method: serve(rpc, handler, refused, guard, tasks) for rpc, handler in service}
         name = service[0][0].service
         names.append(name)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, handlers),))
@@ -289,18 +294,37 @@ async def new_server(
     return server
 
 
+async def stop(server: grpc.aio.Server, grace_seconds: float | None) -> None:
+    """Stop a server from :func:`new_server`, cancel the calls that outlast ``grace_seconds``, and wait for their handlers.
+
+    gRPC's own ``stop`` does not wait for them, and it prints a traceback if one ends just as the event loop shuts down.
+    """
+    await server.stop(grace_seconds)
+    if tasks := set(_handler_tasks[server]):
+        await asyncio.wait(tasks, timeout=_CLEANUP_SECONDS)
+
+
 def _should_log(record: logging.LogRecord) -> bool:
     """Filter out the traceback that gRPC logs when a caller dies just before its call completes."""
     return record.exc_info is None or type(record.exc_info[1]).__name__ != "ExecuteBatchError"
 
 
 def serve(
-    rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted, guard: Guard | None = None
+    rpc: Rpc[Q, A],
+    handler: Handler,
+    refused: Refused = _uncounted,
+    guard: Guard | None = None,
+    tasks: WeakSet[asyncio.Task[Any]] | None = None,
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Wrap ``handler(request, call)`` with authorization, decoding, error conversion and a concurrency limit.
 
-    The handler is a coroutine function, or an async generator function for a streaming method.
+    The handler is a coroutine function, or an async generator function for a streaming method. Each call adds its task to
+    ``tasks``.
     """
+
+    def track_task() -> None:
+        if tasks is not None and (task := asyncio.current_task()) is not None:
+            tasks.add(task)
 
     async def request(context: grpc.aio.ServicerContext[Any, Any]) -> Q:
         """Read and decode the request here, because gRPC would reject a malformed one without reporting it."""
@@ -322,6 +346,7 @@ def serve(
     places = Places(rpc.method)
 
     async def unary(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
+        track_task()
         try:
             peer = str(context.peer())
             caller = guard.authorize(rpc.path, context, peer) if guard else ""
@@ -332,6 +357,7 @@ def serve(
             await _abort(context, rpc, error, refused)
 
     async def streaming(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
+        track_task()
         try:
             peer = str(context.peer())
             caller = guard.authorize(rpc.path, context, peer) if guard else ""
@@ -344,6 +370,7 @@ def serve(
             await _abort(context, rpc, error, refused)
 
     async def in_turn(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+        track_task()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + STREAM_SECONDS
         try:

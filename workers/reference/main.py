@@ -77,7 +77,7 @@ async def _serve(config: WorkerConfig, model: LoadedModel, model_dir: Path) -> N
         session.cancel()
         stopping.cancel()
         await asyncio.gather(session, stopping, return_exceptions=True)
-        await server.stop(_STOP_SECONDS)
+        await rpc.stop(server, _STOP_SECONDS)
         await asyncio.to_thread(runner.stop)
 
 

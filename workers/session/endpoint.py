@@ -56,12 +56,12 @@ class RankEndpoint:
         self._peers = Channels(SystemClock(), _IDLE_SECONDS)
         await peers.close()
         for server in self._servers.values():
-            await server.stop(seconds)
+            await rpc.stop(server, seconds)
 
     async def _listen(self, address: str) -> str:
         """Serve on ``address``, replacing an earlier server whose socket may have been deleted. Return the bound target."""
         if (previous := self._servers.pop(address, None)) is not None:
-            await previous.stop(0)
+            await rpc.stop(previous, 0)
         server = self._servers[address] = await rpc.new_server(self._services, is_local=address.startswith("unix:"))
         target = rpc.bind(server, address)
         await server.start()

@@ -99,7 +99,7 @@ async def _measure(config: BenchPoolConfig, run_dir: Path) -> Result:
         server = await rpc.new_server([DirectoryService(directory).handlers()])
         target = rpc.bind(server, "127.0.0.1:0", flag="the directory")
         await server.start()
-        stack.push_async_callback(server.stop, 0)
+        stack.push_async_callback(rpc.stop, server, 0)
         flags = DaemonConfig(
             socket_dir=run_dir / "s", store_bytes=config.blocks * LAYOUT.block_bytes, eviction=config.eviction, directory=target
         )

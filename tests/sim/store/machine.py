@@ -262,6 +262,7 @@ class Machine:
             (rpc, "connect", self.net.connect),
             (rpc, "new_server", self._create_server),
             (rpc, "bind", lambda server, address, *_, **__: server.bind(address)),
+            (rpc, "stop", lambda server, _: server.stop()),
             (bucket, "obstore", self.bucket),
             (bucket, "_open", lambda _: None),
             (scan, "MAX_FAILURES", (1, 128)[plan.seed // 4 % 2]),

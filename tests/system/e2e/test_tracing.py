@@ -53,6 +53,7 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
     assert b"confidential" not in b"".join(receiver.payloads)
 
     text = "".join(log.read_text() for log in (tmp_path / "run" / "logs").glob("*.log"))
+    assert all(line.startswith("{") for line in text.splitlines()), text
     traced = {entry["process"]: entry for entry in map(json.loads, text.splitlines()) if entry.get("trace_id") == SAMPLED}
     assert (traced["router"]["request_id"], traced["router"]["span_id"]) == (request_id, chains[ROOT].id)
     assert request_id in traced["daemon[prefill-0]"]["request_id"]

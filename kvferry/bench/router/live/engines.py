@@ -80,7 +80,7 @@ class MockCluster:
                     await rpc.call(channel, api.ANNOUNCE, Announce(node, _TTL_SECONDS), _CALL_SECONDS, "the router")
             yield
         finally:
-            await server.stop(0)
+            await rpc.stop(server, 0)
 
     def publish_kv_events(self) -> dict[str, KvEventPublisher]:
         """Make the prefill instances publish vLLM's KV events from now on, and return their publishers by URL."""
