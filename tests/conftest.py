@@ -68,6 +68,19 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol():
+    """Collect a test's garbage, and exclude what survives from later collections.
+
+    Late in a long run, a full collection would otherwise stop a test for seconds, and its timeouts would expire.
+    """
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+
+
 def pytest_collection_finish():
     """Run torch on one thread. Its idle threads spin, and would take the cores from the other workers."""
     if torch := sys.modules.get("torch"):

@@ -36,7 +36,11 @@ class FakeCluster:
             is_decode_only = body["ready"] and not body["prefill"] and all(body["decode"].values())  # This is never whole.
             return bool(body["whole"] or is_decode_only)
 
-        await eventually(answered, "all pairs serve")
+        try:
+            await eventually(answered, "all pairs serve")
+        except AssertionError as error:
+            error.add_note((await self.http.get("/ready")).text)
+            raise
 
     async def complete(self, **body: Any) -> httpx.Response:
         return await self.http.post("/v1/completions", json={"model": "tiny", "prompt": "the fox", "temperature": 0, **body})

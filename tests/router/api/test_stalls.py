@@ -4,7 +4,6 @@ A pause is the CPU time of the whole process between two ticks of the loop, so i
 """
 
 import asyncio
-import gc
 import sys
 import time
 from asyncio.subprocess import PIPE
@@ -36,9 +35,6 @@ async def measure_pause(peer, url, example):
 async def test_oversized_bodies_pause_the_loop_for_at_most_50_ms(engine, tmp_path):
     (tmp_path / "keys.toml").write_text('keys = [{ name = "acme", key = "secret-acme" }]')
     peer = await asyncio.create_subprocess_exec(sys.executable, "-m", "tests.fakes.bulk_peer", stdin=PIPE, stdout=PIPE)
-    # Otherwise a collection would scan the objects of the whole test session. They stay frozen, because `gc.unfreeze` would also
-    # release all imported modules, and each later leak check would then take a second.
-    gc.freeze()
     try:
         prefill, decode = (await peer.stdout.readline()).decode().split()
         options = {"engine": engine, "prefill": (prefill,), "decode": (decode,), "api_keys_file": tmp_path / "keys.toml"}
