@@ -9,6 +9,7 @@ import pytest
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.support.checks import PAGE_BYTES, PROMPTS, read_tokens
 from tests.sglang.support.servers import AGENT_FLAGS, PYTHON, Servers, wait_for_instances
+from tests.support import patient_router
 from tests.support.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.support.models import tiny_moe
 
@@ -136,7 +137,7 @@ def moe(tmp_path_factory):
     Tests leave the pair healthy.
     """
     with Servers(tmp_path_factory.mktemp("moe"), tiny_moe(tmp_path_factory.mktemp("qwen3-moe"))) as servers:
-        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}", module=patient_router.MODULE)
         flags = "--enable-return-routed-experts", "--enable-return-hidden-states"
         options = {"router": router, "overlaps": True, "SGLANG_ENABLE_DISAGG_SAMPLING_MASK": "1", **servers.audit_options}
         events = json.dumps({"publisher": "zmq", "endpoint": f"ipc://{servers.directory}/events"})

@@ -7,7 +7,7 @@ import pytest
 
 from tests.fakes.locating import LOCATE_PATH, build_lookup, count_engine_blocks
 from tests.fakes.verify import ADMIN_KEY, call, check_passes, count_stored, find_faults, select
-from tests.sglang.support.checks import PROMPTS, assert_idle, generate_all, read_tokens, rooms
+from tests.sglang.support.checks import PROMPTS, assert_idle, generate_all, read_tokens, rooms, wait_until_seen_idle
 from tests.sglang.support.models import build_eagle_flags
 from tests.sglang.support.servers import PAGE_SIZE, Servers, http, list_urls, wait_for_instances, wait_until
 from tests.support.tiny_models import tiny_gemma3, tiny_qwen3_5
@@ -28,6 +28,7 @@ def test_next_turn_goes_to_the_server_that_caches_its_prefix(pool):
         prompt = draw_prompt(f"turn {number}", 12 * PAGE_SIZE)
         member.generate(prompt, 1).raise_for_status()
         wait_until(lambda prompt=prompt: count_mirrored(pool.router, prompt) == 12, "the router has the prefix", 30)
+        wait_until_seen_idle(pool.router)
         assert pool.router.generate([*prompt, 1, 2], 1).json()["meta_info"]["cached_tokens"] == len(prompt)
 
 
@@ -99,6 +100,7 @@ def test_data_parallel_server_with_its_own_sidecar_serves_beside_fixed_roles(ref
         for rank in (1, 1, 0):
             prompt = draw_prompt(f"rank {next(rooms)}", 4 * PAGE_SIZE)
             plain.generate(prompt, 1, routed_dp_rank=rank).raise_for_status()
+            wait_until_seen_idle(router)
             wait_until(lambda prompt=prompt: count_mirrored(router, prompt) == 4, "the router has the prefix", 30)
             details = router.generate([*prompt, 1], 1).json()["meta_info"]
             assert (details["dp_rank"], details["cached_tokens"]) == (rank, len(prompt))

@@ -10,7 +10,7 @@ import pytest
 
 from kvferry.common.protocol.rendering import RENDER_PATH
 from tests.fakes.verify import ADMIN_KEY
-from tests.sglang.support.checks import assert_idle, count_sent_bytes, open_room
+from tests.sglang.support.checks import assert_idle, count_sent_bytes, open_room, wait_until_seen_idle
 from tests.sglang.support.corpus import PATHS, STREAM, VERSIONS
 from tests.sglang.support.deployments import on_both, on_both_and_roles_in_ci
 from tests.sglang.support.servers import PAGE_SIZE, http, wait_until
@@ -125,6 +125,7 @@ def test_next_turn_goes_to_the_rank_whose_kv_events_report_its_prefix_and_transf
     assert_idle(moe.prefill, moe.decode)
     num_first_bytes, _ = send(send_directly)
     wait_until(lambda: is_mirrored(old), "the router has the events", 30)
+    wait_until_seen_idle(moe.router)
     num_second_bytes, ranks = send(lambda: moe.router.post(path, **second))
     assert ranks == [1]
     page_bytes = num_first_bytes / math.ceil(len(old) / PAGE_SIZE)

@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
+from tests.fakes import verify
 from tests.sglang.support.servers import PAGE_SIZE, wait_until
 
 NIXL = {"KVFERRY_DEVICE_PATH": "nixl", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
@@ -120,3 +121,12 @@ def assert_idle(*instances, seconds=60):
     while any(held := list(map(list_held, instances))):
         assert time.monotonic() < deadline, f"not all blocks are returned: {held}"
         time.sleep(0.1)
+
+
+def wait_until_seen_idle(router):
+    """Wait until a router counts no request. One that has bypassed it counts as load until its next health check."""
+
+    def is_idle():
+        return not any(each["numRequests"] for each in verify.call(router.url, "ListInstances")["instances"])
+
+    wait_until(is_idle, "the router sees idle instances", 30)

@@ -263,11 +263,11 @@ class Servers(contextlib.ExitStack):
         finally:
             publish({})
 
-    def start_router(self, name, *arguments):
+    def start_router(self, name, *arguments, module="kvferry.cli"):
         """Start kvferry's router. The result has the address of its ``directory``."""
         port = next(ports)
         directory = f"127.0.0.1:{next(ports)}"
-        command = [PRELOADED_ROUTER, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
+        command = [PRELOADED_ROUTER, "-m", module, "router", f"--port={port}", f"--directory-listen={directory}"]
         command += arguments
         if healthy_fleets.IS_ON:  # This comes last, so that it replaces the test's own key.
             command.append(f"--admin-key={verify.ADMIN_KEY}")
