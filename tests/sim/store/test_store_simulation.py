@@ -27,6 +27,7 @@ REGRESSION_SEEDS = {
     2247: "an erase does not retry a check for kept versions that the bucket has throttled",
     1593: "a versioned bucket that was too full for the ledger counts as unversioned",
     841283: "a pinned prefix that was restored from disk is uploaded without its tenant",
+    384104543: "a delete that found the old value in use keeps hiding the key after a new put",
 }
 
 
