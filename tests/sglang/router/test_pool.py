@@ -100,8 +100,8 @@ def test_data_parallel_server_with_its_own_sidecar_serves_beside_fixed_roles(ref
         for rank in (1, 1, 0):
             prompt = draw_prompt(f"rank {next(rooms)}", 4 * PAGE_SIZE)
             plain.generate(prompt, 1, routed_dp_rank=rank).raise_for_status()
-            wait_until_seen_idle(router)
             wait_until(lambda prompt=prompt: count_mirrored(router, prompt) == 4, "the router has the prefix", 30)
+            wait_until_seen_idle(router)
             details = router.generate([*prompt, 1], 1).json()["meta_info"]
             assert (details["dp_rank"], details["cached_tokens"]) == (rank, len(prompt))
 
