@@ -1,5 +1,5 @@
-# Type stubs for kvferry/native/bindings/pool.cpp and directory.cpp. The headers in kvferry/native/pool document the operations.
-# States, pins and removals are passed as indexes into the tuples of kvstore/pool/native/views.py.
+# Type stubs for kvferry/native/bindings/pool.cpp, values.cpp and directory.cpp. The headers in kvferry/native/pool document the
+# operations. States, pins and removals are passed as indexes into the tuples of kvstore/pool/native/views.py.
 
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias

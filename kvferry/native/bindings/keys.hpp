@@ -47,4 +47,8 @@ nb::object write_all(const Items& items, Write write) {
     return list;
 }
 
+inline nb::object write_bytes(std::string_view bytes) { return nb::bytes(bytes.data(), bytes.size()); }
+inline nb::object write_key(const Key& key) { return write_bytes(pool::to_bytes(key)); }
+inline nb::object write_keys(const Keys& keys) { return write_all(keys, write_key); }
+
 }  // namespace kvferry::bindings::keys

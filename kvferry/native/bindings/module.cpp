@@ -31,6 +31,7 @@ NB_MODULE(_core, m) {
     bind_blocks(m);
     bind_poller(m);
     bind_pool(m);
+    bind_values(m);  // after the pool, whose Table it extends
     bind_directory(m);
     bind_prompts(m);
 #if KVFERRY_VERBS

@@ -66,6 +66,7 @@ inline void require(bool condition, const char* message) {
 [[gnu::cold]] void bind_prompts(nb::module_& m);
 [[gnu::cold]] void bind_relay(nb::module_& m);
 [[gnu::cold]] void bind_sockets(nb::module_& m);
+[[gnu::cold]] void bind_values(nb::module_& m);
 [[gnu::cold]] void bind_verbs(nb::module_& m);
 
 }  // namespace kvferry::bindings
