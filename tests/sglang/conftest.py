@@ -69,7 +69,7 @@ def pool(tmp_path_factory, model, reference):
     The second has the overlap scheduler.
     """
     with Servers(tmp_path_factory.mktemp("pool"), model) as servers:
-        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}", module=patient_router.MODULE)
         options = {"router": router, "has_store": True, **servers.audit_options}
         instances = [
             servers.start_instance("s0", "both", **options),

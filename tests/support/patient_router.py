@@ -1,8 +1,10 @@
-"""The kvferry CLI, with a router that waits for a prompt's tokens however busy the machine is.
+"""The kvferry CLI, with a router whose placement does not depend on how busy the machine is.
 
-A router normally places a request without them after a quarter of a second, so a test could not assert where it goes.
+A test could not otherwise assert where a request goes. A router normally places a request without its tokens after a quarter of
+a second, and leaves a short cached prefix behind if its instance was slow, as any is that other processes keep from running.
 """
 
+import math
 import sys
 from unittest import mock
 
@@ -11,5 +13,8 @@ from kvferry import cli
 MODULE = "tests.support.patient_router"
 
 if __name__ == "__main__":
-    with mock.patch("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30):
+    with (
+        mock.patch("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30),
+        mock.patch("kvferry.router.estimates.slowdown._MIN_ERROR", math.inf),
+    ):
         sys.exit(cli.main())
