@@ -94,7 +94,7 @@ class Deleter:
         store = self.state.last_generation.store
         disk = self.disk
         unreadable = keys if is_repeated else ()
-        self.deletions.begin(unreadable, self.state.clock.now())
+        self._hide(unreadable)
         try:
             num_on_disk_alone = await disk.delete(keys) if disk else 0
             num_in_memory = store.evict(keys)
@@ -117,7 +117,7 @@ class Deleter:
         disk = self.disk
         try:
             while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
-                self.deletions.begin((head,), self.state.clock.now())
+                self._hide((head,))
                 if disk and not is_in_memory:
                     await disk.erase(head)
                 elif not store.evict((head,)):
@@ -131,7 +131,7 @@ class Deleter:
 
         The result is False while the client that wrote the block still holds it, so that this client can read it back.
         """
-        if not self.deletions.is_pending(key, self.state.clock.now()):
+        if self.deletions.is_empty or not self.deletions.is_pending(key, self.state.clock.now(), self.gate.order.puts.find(key)):
             return False
         block = self.state.generation.store.peek(key)
         return block is None or block.writer is None
@@ -150,6 +150,10 @@ class Deleter:
         is_clear = not self.gate.order.floors or self.gate.clear(request.keys, request.namespace)
         return request if is_clear else replace(request, keys=())
 
+    def _hide(self, keys: Collection[BlockKey]) -> None:
+        if keys:
+            self.deletions.begin(keys, self.state.clock.now(), self.gate.order.clock.stamp())
+
     def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
         """Stop hiding ``keys`` from lookups, now that an attempt to delete their blocks has ended.
 
@@ -158,8 +162,7 @@ class Deleter:
         stored = store.ask(lambda pool, _: pool.stored())
         waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
         self.deletions.end(key for key in keys if key not in waiting)
-        if waiting:
-            self.deletions.begin(waiting, self.state.clock.now())
+        self._hide(waiting)
 
     def _make_disk_error(self, what: str, why: str) -> PeerUnavailableError:
         return PeerUnavailableError(what, where=Where(peer=str(self.state.address)), why=why, hint="Retry.")

@@ -195,7 +195,6 @@ class Writes:
             async with limit_removal():
                 await self.deleter.retire_head(request.keys[0])
             self.members.require(request.owner)
-        self.deleter.deletions.end(request.keys[:1])
         return True
 
     def _plan(self, request: ReserveValues) -> tuple[tuple[int, ...], int]:
@@ -214,7 +213,6 @@ class Writes:
 
     def _publish(self, owner: OwnerId, values: dict[BlockKey, tuple[int, _Keys]]) -> bool:
         """Seal and stamp the values. Return whether their records must reach a disk before the response."""
-        self.deleter.deletions.end(values)  # An unfinished delete of an earlier version must not hide these.
         is_sealed = self.state.generation.store.seal_chains(owner, dict(values.values()))
         self.pending_writes.note_sealed()
         return is_sealed and self.gate.stamp_puts(tuple(values))

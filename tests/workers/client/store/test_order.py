@@ -13,12 +13,14 @@ import pytest
 from kvferry import errors
 from kvferry.clock import SystemClock
 from kvferry.control import Drain
+from kvferry.kvstore.daemon.cache.value_reads import ValueReads
 from kvferry.kvstore.daemon.erasing import service
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.value_batches import DeleteValues
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.store import values
 from kvferry.workers.session.holds import Hold
@@ -196,6 +198,55 @@ def test_replacing_or_deleting_a_key_also_updates_its_copy_on_another_sidecar(jo
     writer.delete_value("deleted")
     assert writer.get_values(keys) == [NEW, None]
     wait_until(lambda: holder.get_values(keys) == [NEW, None])
+
+
+def abandon_delete(client, key):
+    """Try once to delete a value while it is being read, as a client does that then times out or dies."""
+    [head] = client._hash_heads([key])
+    attachment = client._store.attachment
+    hold = client._store.hold(attachment, (head,))
+
+    async def try_once():
+        assert await hold.lease()
+        assert not (await attachment.ask(api.DELETE_VALUES, DeleteValues((head,)))).is_done
+        await hold.release()
+
+    asyncio.run_coroutine_threadsafe(try_once(), client._jobs.loop).result()
+
+
+@pytest.mark.parametrize("writer", ["same sidecar", "peer"])
+def test_abandoned_delete_does_not_hide_a_later_put(join, connect, monkeypatch, writer):
+    monkeypatch.setattr("kvferry.kvstore.daemon.blocks.deletions._SECONDS", 3600.0)
+    reader = connect(None, join("a"), **SMALL)
+    writer = connect(None, join("b"), **SMALL) if writer == "peer" else reader
+    reader.put_value("key", OLD)
+    assert writer.get_value("key") in (None, OLD)
+    abandon_delete(reader, "key")
+    wait_until(lambda: writer.get_value("key") is None)
+    writer.put_value("key", NEW)
+    assert writer.get_value("key") == NEW
+    wait_until(lambda: reader.get_value("key") == NEW)
+
+
+def test_abandoned_delete_does_not_keep_lookups_out_of_the_native_core(connect, monkeypatch):
+    answer_lookup = ValueReads.answer_lookup
+    answers = []
+
+    def record(*arguments, **named):
+        answers.append(answer_lookup(*arguments, **named))
+        return answers[-1]
+
+    def is_answered_natively():
+        answers.clear()
+        assert client.lookup_values(["other"]) == [len(OLD)]
+        return any(answers)
+
+    monkeypatch.setattr(ValueReads, "answer_lookup", record)
+    client = connect(None, **SMALL)
+    client.put_values(["key", "other"], [OLD, OLD])
+    wait_until(is_answered_natively)
+    abandon_delete(client, "key")
+    wait_until(is_answered_natively)
 
 
 def test_sidecar_that_was_offline_does_not_bring_back_removed_values(join, open_mooncake):
