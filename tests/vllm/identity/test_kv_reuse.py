@@ -29,6 +29,7 @@ from tests.vllm.support.checks.first_tokens import check_first_tokens
 from tests.vllm.support.checks.pauses import check_request_at_paused_decode
 from tests.vllm.support.fleet import Server, edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
 from tests.vllm.support.installed import PYTHON
+from tests.vllm.support.traffic import Stream, wait_for_tokens
 
 pytestmark = [
     pytest.mark.slow,
@@ -212,18 +213,14 @@ async def test_first_request_after_a_weight_update_is_handed_off_without_a_prefi
 
 async def test_kv_of_a_request_that_spans_a_weight_update_is_not_shared(fleet):
     [prompt] = make_prompts("in flight", count=1, length=64)
-    running = asyncio.create_task(fleet.prefill.generate([prompt], max_tokens=900))
-
-    async def is_running():
-        metrics = (await fleet.prefill.http.get("/metrics")).text.splitlines()
-        return any(line.startswith("vllm:num_requests_running{") and line.endswith(" 1.0") for line in metrics)
-
-    await eventually(is_running, "running", 30)
+    stream = Stream(tuple(prompt), 900)
+    running = asyncio.create_task(stream.read(fleet.prefill.http))
+    await wait_for_tokens(stream, 1)
     await fleet.prefill.reload(fleet.new, reset=False)
     await fleet.decode.reload(fleet.new)
-    [output] = await running
+    await running
     # Each turn extends the conversation by one block, so a hit beyond the previous turn would be a block of that request.
-    conversation = prompt + output
+    conversation = prompt + stream.tokens
     for end in range(32, 900, 32):
         response = await fleet.prefill.complete(conversation[: end + 1], max_tokens=1)
         assert response["usage"]["prompt_tokens_details"]["cached_tokens"] == end - 32
