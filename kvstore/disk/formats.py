@@ -78,9 +78,12 @@ class FormatSpace:
         name = _PREFIX + hashlib.blake2b(make_header(description), digest_size=8).hexdigest()
         self.path = found or (directory / name if (directory / "index").exists() else directory)
         self.path.mkdir(mode=0o700, exist_ok=True)
-        # If --disk-bytes has been lowered, the existing files may exceed it. Shrink other models' files first, so that the
-        # current model keeps as many of its blocks as possible.
-        self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))
+        # If --disk-bytes has been lowered, the existing files may exceed it. The current model then loses the empty slots at
+        # the end of its files. Other models' files shrink next, so that it keeps as many of its blocks as possible.
+        current = _Inactive.measure(self.path)
+        if current.nbytes > self.free_bytes:
+            used_bytes = current.count_used_slots() * (current.slot_bytes + RECORD_BYTES)
+            self.reclaim(min(nbytes, used_bytes))
 
     @property
     def free_bytes(self) -> int:

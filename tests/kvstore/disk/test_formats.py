@@ -110,6 +110,15 @@ def test_lowering_the_disk_limit_first_evicts_blocks_of_models_that_are_not_in_u
         assert (len(list(files.records())), list_numbers(tmp_path), count_slots(tmp_path)) == (4, [0], 5)
 
 
+@pytest.mark.parametrize("num_active", [0, 2])
+def test_lowering_the_disk_limit_gives_up_empty_slots_before_the_blocks_of_other_models(tmp_path: Path, num_active: int) -> None:
+    for revision, count in (("a", 3), ("b", num_active)):
+        with open_format([tmp_path], revision) as files:
+            write_blocks(files, range(count))
+    with open_format([tmp_path], "b", slots=5) as files:
+        assert (len(list(files.records())), list_numbers(tmp_path), count_slots(tmp_path)) == (num_active, [0, 1, 2], 5)
+
+
 def test_weight_updates_leave_a_bounded_number_of_kv_formats_on_disk(tmp_path: Path) -> None:
     for revision in range(20):
         with open_format([tmp_path], str(revision), slots=32) as files:

@@ -28,6 +28,7 @@ REGRESSION_SEEDS = {
     1593: "a versioned bucket that was too full for the ledger counts as unversioned",
     841283: "a pinned prefix that was restored from disk is uploaded without its tenant",
     384104543: "a delete that found the old value in use keeps hiding the key after a new put",
+    804014247: "a slightly smaller disk tier removes an inactive format to keep the active one's empty slots",
 }
 
 
