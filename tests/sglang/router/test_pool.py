@@ -138,6 +138,7 @@ def test_verify_passes_on_other_kinds_of_server(kind, tmp_path, model):
 def test_router_expects_a_server_to_load_a_prefix_from_anothers_store(pool):
     prompt = draw_prompt("expected", 23 * PAGE_SIZE)
     pool.router.generate(prompt, 1).raise_for_status()
+    wait_until(lambda: count_mirrored(pool.router, prompt) == 23, "the router has the prefix", 30)
     pool.router.generate([*prompt, 1], 1).raise_for_status()
 
     def find_request():
