@@ -5,7 +5,7 @@ Pure (no I/O).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.stamps import MAX_STAMP
@@ -40,8 +40,8 @@ class Deletions:
         for key in keys:
             self._entries.pop(key, None)
 
-    def is_pending(self, key: BlockKey, now: float, put_stamp: int = 0) -> bool:
+    def is_pending(self, key: BlockKey, now: float, find_put_stamp: Callable[[BlockKey], int] = lambda _: 0) -> bool:
         if now >= self._last_expiry:
             self._entries.clear()  # Lookups take a faster path while there is no entry.
         expiry, stamp = self._entries.get(key, (now, 0))
-        return expiry > now and put_stamp < stamp
+        return expiry > now and find_put_stamp(key) < stamp

@@ -131,7 +131,7 @@ class Deleter:
 
         The result is False while the client that wrote the block still holds it, so that this client can read it back.
         """
-        if self.deletions.is_empty or not self.deletions.is_pending(key, self.state.clock.now(), self.gate.order.puts.find(key)):
+        if not self.deletions.is_pending(key, self.state.clock.now(), self.gate.order.puts.find):
             return False
         block = self.state.generation.store.peek(key)
         return block is None or block.writer is None

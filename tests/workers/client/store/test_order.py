@@ -12,7 +12,7 @@ import pytest
 
 from kvferry import errors
 from kvferry.clock import SystemClock
-from kvferry.control import Drain
+from kvferry.control import Acquire, Drain
 from kvferry.kvstore.daemon.cache.value_reads import ValueReads
 from kvferry.kvstore.daemon.erasing import service
 from kvferry.kvstore.daemon.order.gate import Gate
@@ -247,6 +247,17 @@ def test_abandoned_delete_does_not_keep_lookups_out_of_the_native_core(connect, 
     wait_until(is_answered_natively)
     abandon_delete(client, "key")
     wait_until(is_answered_natively)
+
+
+def test_acquire_accepts_a_key_of_another_length_during_a_delete(connect, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.blocks.deletions._SECONDS", 3600.0)
+    client = connect(None, **SMALL)
+    client.put_value("key", OLD)
+    abandon_delete(client, "key")
+    attachment = client._store.attachment
+    request = Acquire(client._store.hold(attachment, ())._owner, (b"short",), 1)
+    acquired = asyncio.run_coroutine_threadsafe(attachment.ask(api.ACQUIRE, request), client._jobs.loop).result()
+    assert (len(acquired.blocks), acquired.cached_blocks) == (1, 0)
 
 
 def test_sidecar_that_was_offline_does_not_bring_back_removed_values(join, open_mooncake):
