@@ -1,8 +1,10 @@
 """Counts what grows with a pool: its memory, its Python objects and the work of one call."""
 
 import gc
+import multiprocessing
 import resource
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -17,12 +19,24 @@ from tests.kvstore.pool.prompts import make_keys, serve
 pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
 
 
+@pytest.fixture
+def new_process(monkeypatch):
+    """A process for measurements of memory, which in pytest's own process depend on the tests that ran before.
+
+    calloc writes to the memory that it recycles, and each such page faults if the process has forked since its last use. A fixed
+    threshold also makes malloc map every large array anew, instead of recycling the arrays of an earlier measurement.
+    """
+    monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", str(128 << 10))
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        yield process
+
+
 def read_heap_bytes():
     return 1024 * int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
 
 
-def test_full_pool_keeps_no_python_object_per_block_after_many_evictions():
-    num_blocks = 1 << 18
+def measure_full_pool(num_blocks):
+    """Return the Python objects and the bytes that a pool holds after many evictions."""
     gc.collect()
     heap_before = read_heap_bytes()
     objects_before = sys.getallocatedblocks()
@@ -30,8 +44,21 @@ def test_full_pool_keeps_no_python_object_per_block_after_many_evictions():
     for number in range(3 * num_blocks // 2 // 1024):
         serve(pool, make_keys(number, 1024), float(number))
     assert len(pool.stored()) > 0.99 * num_blocks
-    assert (sys.getallocatedblocks() - objects_before) / num_blocks < 0.1
-    assert (read_heap_bytes() - heap_before) / num_blocks < 200
+    return sys.getallocatedblocks() - objects_before, read_heap_bytes() - heap_before
+
+
+def count_faults(eviction, num_blocks):
+    """Return the pages that a new pool and its first request touch."""
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    serve(BlockPool(num_blocks, policy_of(eviction, num_blocks, 600)), make_keys(0, 1024), 0.0)
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
+
+
+def test_full_pool_keeps_no_python_object_per_block_after_many_evictions(new_process):
+    num_blocks = 1 << 18
+    num_objects, nbytes = new_process.submit(measure_full_pool, num_blocks).result()
+    assert num_objects / num_blocks < 0.1
+    assert nbytes / num_blocks < 200
 
 
 @pytest.mark.parametrize("eviction", Eviction)
@@ -44,17 +71,12 @@ def test_request_with_a_long_cached_prefix_runs_no_python_loop_over_its_blocks(e
     assert num_lines < 1000
 
 
-@pytest.mark.parametrize("eviction", Eviction)
-def test_new_pool_and_its_first_request_touch_about_as_many_pages_at_any_size(eviction):
-    def count_faults(num_blocks):
-        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
-        serve(BlockPool(num_blocks, policy_of(eviction, num_blocks, 600)), make_keys(0, 1024), 0.0)
-        return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
-
-    small, large = (min(count_faults(num_blocks) for _ in range(3)) for num_blocks in (1 << 12, 1 << 24))
-    # The request touches about 250 pages of hash tables, which fault only if malloc has not recycled them. One bit for each
-    # block of the large pool would be 512 pages.
-    assert large < small + 400
+def test_new_pool_and_its_first_request_touch_about_as_many_pages_at_any_size(new_process):
+    for eviction in Eviction:
+        small = min(new_process.map(count_faults, [eviction] * 3, [1 << 12] * 3))
+        large = min(new_process.map(count_faults, [eviction] * 3, [1 << 24] * 3))
+        # One bit for each block of the large pool would be 512 pages.
+        assert large < small + 200, eviction
 
 
 def test_blocks_that_expire_together_are_evicted_over_several_calls():
