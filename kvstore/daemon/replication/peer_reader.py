@@ -129,12 +129,17 @@ class PeerReader:
         The first ``stored`` blocks are already cached, and are not fetched. With ``is_patient``, the read goes on for as long
         as it makes progress.
         """
-        if (len(keys) - stored) * self.costs.computing() <= READ_OVERHEAD_SECONDS or not self.state.lifecycle.takes_work:
-            return stored
         patience = Patience.CLIENT if is_patient else Patience.ENGINE
         until = self.state.clock.now() + (MAX_READ_SECONDS if is_patient else PEER_READ_SECONDS)
-        offers, unsure = await self._find_offers(keys, stored, patience)
-        return await self._read_offers(StripedRead(keys, stored, until, namespace, patience, unsure), offers)
+        while (len(keys) - stored) * self.costs.computing() > READ_OVERHEAD_SECONDS and self.state.lifecycle.takes_work:
+            offers, unsure, num_listed = await self._find_offers(keys, stored, patience)
+            await self._read_offers(StripedRead(keys, stored, until, namespace, patience, unsure), offers)
+            before = stored
+            stored = self.state.last_generation.store.count_prefix(keys)
+            # A peer may have only a later part of a client's keys, or may have had room to load only a part from its disk.
+            if not before < stored < num_listed or self.state.clock.now() >= until:
+                break
+        return stored
 
     async def find_holders(self, keys: Sequence[BlockKey]) -> list[tuple[NodeInfo, Sequence[BlockKey]]] | None:
         """Return each usable peer that has any of ``keys`` with those that it has, best peer first.
@@ -173,41 +178,36 @@ class PeerReader:
         detail = f"the directory listed it on {peer.address}"
         self.lookups.misses.note(keys, MissReason.STALE_INDEX, self.state.clock.now(), detail)
 
-    async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> int:
-        """Read from the peers of ``offers`` for as long as that extends the cached prefix, and return its length."""
+    async def _read_offers(self, wanted: StripedRead, offers: Sequence[Offer]) -> None:
+        """Read from the peers of ``offers`` for as long as that extends the cached prefix."""
         store = self.state.last_generation.store
-        keys = wanted.keys
         while offers:
             with closing(replace(wanted)) as reading:
                 try:
-                    await self._read_range(reading, reading.stored, len(keys), offers)
+                    await self._read_range(reading, reading.stored, len(wanted.keys), offers)
                 finally:
                     num_cached = reading.seal()  # Cache the blocks that have arrived, even if the read was cancelled.
-            if reading.first_peer is not None and not store.count_prefix(keys[:1]):
+            if reading.first_peer is not None and not store.count_prefix(wanted.keys[:1]):
                 # The first block was discarded on arrival, because its peer had an outdated copy. Try the other peers.
                 offers = [offer for offer in offers if offer.peer is not reading.first_peer]
                 continue
             # Go on only with a peer that has turned out to have more than the directory listed.
             length = reading.unsure_length
             offers = [replace(offer, blocks=length) for offer in offers if offer.peer is reading.unsure and length > num_cached]
-            if not offers:
-                return num_cached
             wanted = replace(wanted, stored=num_cached, unsure=None)
-        return wanted.stored
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Fetch the prompt's blocks [first, end) from peer sidecars, but only as far as that is faster than recomputing."""
         # Normally the range is split among several peers. If it exceeds half of the local pool, use only one, because the pool
         # may lack the blocks for several such transfers at once.
-        pace = self.costs
         is_large = end - first > self.state.last_generation.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
         offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
-        has_alternative = reading.patience is Patience.ENGINE or pace.get_measured()
-        computing = pace.computing() if has_alternative else MAX_READ_SECONDS
+        has_alternative = reading.patience is Patience.ENGINE or self.costs.get_measured()
+        computing = self.costs.computing() if has_alternative else MAX_READ_SECONDS
         chosen = plan_stripes(offers, first, computing, 1 if is_large else _MAX_PEERS)
         for peer in {offer.peer.address for offer in offers} - {stripe.peer.address for stripe in chosen}:
-            pace.passed_over(peer)
+            self.costs.passed_over(peer)
         if len(chosen) == 1:
             await self._read_stripe(reading, chosen[0], offers)
             return
@@ -227,7 +227,10 @@ class PeerReader:
         peer = stripe.peer
         try:
             is_current = await self.gate.require_source(peer, reading.namespace)
-            num_cached = stripe.first + await self._read(reading, stripe, is_current=is_current)
+            first = 0 if stripe.first == reading.stored else stripe.first
+            num_cached = await self._read(reading, stripe, first, is_current=is_current)
+            if num_cached < stripe.first:  # A client may have put the later blocks there without the earlier ones.
+                num_cached = await self._read(reading, stripe, stripe.first, is_current=is_current)
             if num_cached == stripe.end:
                 return
             self._note_stale(peer, reading.keys[num_cached : stripe.end])
@@ -241,13 +244,12 @@ class PeerReader:
         others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is peer else one for one in offers]
         await self._read_range(reading, stripe.first, stripe.end, others)
 
-    async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
-        """Fetch a range of blocks from a peer, all or none, and return how many of its leading blocks the peer has.
+    async def _read(self, reading: StripedRead, stripe: Stripe, first: int, *, is_current: bool) -> int:
+        """Fetch a range of blocks from a peer, all or none, and return where the peer's match from the block ``first`` on ends.
 
-        A result below the length of the range means that nothing was transferred.
+        A result below the end of the range means that nothing was transferred.
         """
         peer = stripe.peer
-        first = 0 if stripe.first == reading.stored else stripe.first
         keys = reading.keys[first : stripe.end]
         seconds = max(0.0, reading.until - self.state.clock.now())
         name = self.puller.name("read")
@@ -266,7 +268,7 @@ class PeerReader:
                 pull = StorePull(seconds, wanted, reading.namespace, saved_seconds=saved, idle_seconds=idle_seconds)
                 answer = await self.puller.fill(reservation, peer.control, pull, reading.patience)
                 if answer.report is None:
-                    return max(0, first + min(answer.num_found, len(keys) - 1) - stripe.first)
+                    return first + min(answer.num_found, len(keys) - 1)
                 self.costs.read(peer.address, reservation.num_missing, self.state.clock.now() - started)
                 if peer is reading.unsure:
                     reading.unsure_length = first + min(answer.num_found, len(wanted))
@@ -278,14 +280,14 @@ class PeerReader:
         reading.take(stripe.first, stripe.end, reservation)
         if not stripe.first:
             reading.first_peer = peer
-        return stripe.end - stripe.first
+        return stripe.end
 
     async def _find_offers(
         self, keys: Sequence[BlockKey], stored: int, patience: Patience
-    ) -> tuple[list[Offer], NodeInfo | None]:
+    ) -> tuple[list[Offer], NodeInfo | None, int]:
         """Return the peers that cache more of the prefix ``keys`` than the ``stored`` local blocks, longest prefix first.
 
-        The second result is the peer among them that has not been asked whether it has more, if there is one.
+        Also return the peer that has not been asked whether it has more, if any, and the longest match that the directory lists.
         """
         sparse: set[NodeAddress] = set()
 
@@ -316,7 +318,7 @@ class PeerReader:
             if lengths[peer.address] > stored
         ]
         offers.sort(key=lambda offer: (-offer.blocks, not offer.near))
-        return offers, unsure[0] if unsure and is_likely_exact else None
+        return offers, unsure[0] if unsure and is_likely_exact else None, longest
 
     async def _count_blocks(self, peer: NodeInfo, keys: Sequence[BlockKey], stored: int, listed: int, patience: Patience) -> int:
         """Ask a peer how far its match goes, which the directory has promised up to ``listed``. A failure returns ``stored``."""
@@ -348,10 +350,8 @@ class PeerReader:
                 self._distrusted_until = now + _DISTRUST_SECONDS
             return []
         self._distrusted_until = now
-        return [(peer, length) for peer, length in sources if self._is_usable(peer)]
-
-    def _is_usable(self, peer: NodeInfo) -> bool:
-        return peer.address not in self._cooldowns and not self.stalls.find_error(peer.endpoint.tcp)
+        sources = [(peer, length) for peer, length in sources if peer.address not in self._cooldowns]
+        return [(peer, length) for peer, length in sources if not self.stalls.find_error(peer.endpoint.tcp)]
 
     async def _rank(self, ours: NodeInfo, replicas: Sequence[Replica], now: float) -> list[tuple[NodeInfo, int]]:
         """Return the holders whose blocks this pool can read, with their numbers of blocks, best first.

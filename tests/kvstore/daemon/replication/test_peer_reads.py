@@ -58,7 +58,8 @@ COMPUTED = CostModel.computed
 @pytest.fixture(autouse=True)
 def located(monkeypatch: pytest.MonkeyPatch) -> None:
     async def locate(self: GrpcDirectory, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        return tuple(PLACES)
+        places = [key[0] - keys[0][0] for key in keys]  # A lookup skips the blocks that the reader has, except the first.
+        return tuple(replace(each, blocks=sum(place < each.blocks for place in places)) for each in PLACES)
 
     PLACES.clear()
     monkeypatch.setattr(GrpcDirectory, "locate", locate)

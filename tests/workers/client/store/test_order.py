@@ -11,7 +11,6 @@ from contextlib import closing, contextmanager
 import pytest
 
 from kvferry import errors
-from kvferry.clock import SystemClock
 from kvferry.control import Acquire, Drain
 from kvferry.kvstore.daemon.cache.value_reads import ValueReads
 from kvferry.kvstore.daemon.erasing import service
@@ -32,19 +31,6 @@ from tests.workers.conftest import SPEC, random_kv, run, wait_until
 OLD = make(2 * BLOCK, 1)
 NEW = make(2 * BLOCK, 2)
 HOUR = 3600 * 10**9
-
-
-@pytest.fixture
-def join(start_sidecar, tmp_path, monkeypatch):
-    """Start a sidecar with a disk. All share a directory."""
-    directory = EmbeddedDirectory(SystemClock())
-    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
-    monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
-    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LISTING_SECONDS", 0.0)
-    monkeypatch.setattr("kvferry.kvstore.daemon.pools.lifecycle.SETTLED_SECONDS", 0.0)
-    for timeout in ("exchange._CALL_SECONDS", "storage._WAIT_SECONDS"):  # A busy machine may stand still for longer.
-        monkeypatch.setattr(f"kvferry.kvstore.daemon.order.{timeout}", 30.0)
-    return lambda name, **flags: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB", **flags)
 
 
 @contextmanager
