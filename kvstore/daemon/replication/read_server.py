@@ -36,6 +36,7 @@ _MAX_READS = 32
 _BUSY_TRANSFERS = 3
 # Fraction of the reader's deadline, and of its wait for progress, that disk reads may use. The rest is left for sending.
 _DISK_SHARE = 0.5
+_ROOM_POLL_SECONDS = 0.005
 
 
 @dataclass(slots=True)
@@ -48,10 +49,6 @@ class _Send:
     generation: PoolGeneration
     deadline: float
     on_sent: Callable[[HandoffReport], None]
-
-    @property
-    def traffic(self) -> TrafficClass:
-        return TrafficClass.BACKGROUND if self.pull.is_background else TrafficClass.STORE
 
 
 @dataclass(eq=False, kw_only=True)
@@ -121,17 +118,15 @@ class ReadServer:
         return PullAnswer(num_found, chosen, report)
 
     def _require_servable(self, ticket: Ticket, store: Store) -> None:
+        where = Where(stage=Stage.PREFILL, peer=str(self.state.address))
         if not same_blocks(ticket.layout, store.layout):
             why = "this node caches a different shard of the model"
-            raise LayoutMismatchError("cannot serve the read", where=self._locate(), why=why)
+            raise LayoutMismatchError("cannot serve the read", where=where, why=why)
         # A full pool still serves a reader up to an equal share, so that a slow or frozen one cannot keep the others out.
         readers = self._readers
         if len(readers) >= _MAX_READS and readers.count(ticket.target) >= _MAX_READS // len({*readers, ticket.target}):
             what = f"{len(readers)} remote reads are already in flight"
-            raise OverloadedError(what, where=self._locate(), hint="Use another replica.")
-
-    def _locate(self) -> Where:
-        return Where(stage=Stage.PREFILL, peer=str(self.state.address))
+            raise OverloadedError(what, where=where, hint="Use another replica.")
 
     def _choose_values(self, pull: StorePull) -> tuple[BlockKey, ...]:
         """Return the keys of the first requested values that may be sent from memory."""
@@ -163,7 +158,8 @@ class ReadServer:
 
     async def _copy(self, owner: OwnerId, send: _Send, written: asyncio.Queue[int] | None = None) -> HandoffReport:
         seconds = max(0.0, send.deadline - self.state.clock.now())
-        return await self.pushes.copy(send.generation, owner, send.ticket, seconds, send.traffic, written, send.on_sent)
+        traffic = TrafficClass.BACKGROUND if send.pull.is_background else TrafficClass.STORE
+        return await self.pushes.copy(send.generation, owner, send.ticket, seconds, traffic, written, send.on_sent)
 
     @contextlib.contextmanager
     def _lease(self, owner: OwnerId, send: _Send) -> Iterator[int]:
@@ -212,6 +208,7 @@ class ReadServer:
         seconds = send.deadline - self.state.clock.now()
         disk_deadline = loop.time() + seconds * _DISK_SHARE
         idle_seconds = _DISK_SHARE * (min(seconds, send.pull.idle_seconds) if send.pull.idle_seconds > 0 else seconds)
+        room_deadline = loop.time() + idle_seconds / 2
         written = asyncio.Queue[int]()
         sending: asyncio.Task[HandoffReport] | None = None
         num_ready = 0
@@ -231,6 +228,9 @@ class ReadServer:
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(idle_seconds) as timeout, self._disk_lock:
+                    # Pulls that load in parts evict each other's, so wait for the room of those in flight, unless they stall.
+                    while self._relayed and self._count_room(store) < len(keys) - num_stored and loop.time() < room_deadline:  # noqa: ASYNC110
+                        await asyncio.sleep(_ROOM_POLL_SECONDS)
                     num_taken = min(self._count_room(store), len(keys) - num_stored)
                     if not num_taken:
                         return None

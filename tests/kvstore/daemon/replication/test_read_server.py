@@ -209,15 +209,17 @@ async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(nod
     announced = list[PagesReady]()
     stalled = list[asyncio.Task[PullAnswer]]()
     for first in (0, 2):
-        stalled.append(asyncio.create_task(lender.serve(*wanted(2, 5.0, first=first))))
+        stalled.append(asyncio.create_task(lender.serve(*wanted(2, 120.0, first=first))))
         announced += [PagesReady(0, LAYOUT.layers, 0, page), PagesReady(0, LAYOUT.layers, page, page)]
         await sent(engine, *announced)
     async with asyncio.timeout(30):
-        assert await lender.serve(*wanted(1, 5.0, first=4)) == PullAnswer(0)
+        assert await lender.serve(*wanted(1, 0.1, first=4)) == PullAnswer(0)
+    patient = asyncio.create_task(lender.serve(*wanted(1, 120.0, first=4)))
+    await asyncio.sleep(0.05)
     assert node.generation.store.counts().free == BLOCKS // 2
     engine.handoff.result.set_result(REPORT)
     assert await asyncio.gather(*stalled) == [PullAnswer(2, report=REPORT)] * 2
-    assert await lender.serve(*wanted(1, 5.0, first=4)) == PullAnswer(1, report=REPORT), "they have given their blocks back"
+    assert await patient == PullAnswer(1, report=REPORT), "they have given their blocks back"
     assert all_free(node)
 
 
