@@ -5,12 +5,12 @@ Pure (no I/O).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from kvferry.kvstore.order.changes import ChangeLog
-from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP
+from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND, UNKNOWN_STAMP
 from kvferry.kvstore.value_heads import Version
 
 _LEASE = 3 * SECOND
@@ -40,7 +40,8 @@ class DiskGaps:
 
     Attributes:
         applied: The timestamp up to which the logs have been applied to the files.
-        own: The timestamps [last missed put, last missed delete], among the operations made through this sidecar.
+        own: The timestamps [last missed put, last missed delete], among the operations made through this sidecar. They are
+            MAX_STAMP from :func:`note_block_size` until the files are opened again.
         fleet: The same two timestamps, among the operations made through any sidecar.
     """
 
@@ -48,10 +49,16 @@ class DiskGaps:
     own: list[int] = field(default_factory=lambda: [0, 0])
     fleet: list[int] = field(default_factory=lambda: [0, 0])
 
+    @property
+    def misses_all(self) -> bool:
+        return MAX_STAMP in self.own
+
     def update(self, logs: Sequence[ChangeLog]) -> None:
         for index, log in enumerate(logs):
+            if self.own[index] == MAX_STAMP:
+                self.own[index] = max(log.own_latest, log.own_horizon)
             if log.own_horizon > self.applied:
-                self.own[index] = log.own_horizon
+                self.own[index] = max(self.own[index], log.own_horizon)
             if log.fleet_horizon > self.applied:
                 self.fleet[index] = log.fleet_horizon
 
@@ -59,6 +66,18 @@ class DiskGaps:
         self.applied = max(self.applied, other.applied)
         self.own = list(map(max, self.own, other.own))
         self.fleet = list(map(max, self.fleet, other.fleet))
+
+
+def note_block_size(disk_gaps: Mapping[str, DiskGaps], opened: str) -> None:
+    """Record that a directory's other files miss all changes from now on, because a pool of values has opened ``opened`` there.
+
+    Files are named ``DIRECTORY:FORMAT``. A value has another key with each block size, and only its header links those keys. So a
+    sweep cannot find the value that a change with another block size has replaced.
+    """
+    directory = opened.rpartition(":")[0]
+    for name, gaps in disk_gaps.items():
+        if name != opened and name.rpartition(":")[0] == directory:
+            gaps.own = [MAX_STAMP, MAX_STAMP]
 
 
 class FollowedLogs:

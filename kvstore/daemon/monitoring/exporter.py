@@ -134,11 +134,12 @@ class Exporter:
         return Response(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(metrics.registry))
 
     def count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
+        outcome = _COMPLETE if error is None else error.reason.value
         # Cache each labelled series, because prometheus_client's labels() is slow.
-        if (series := self._sent.get(key := (traffic, report.path, _name_outcome(error)))) is None:
+        if (series := self._sent.get(key := (traffic, report.path, outcome))) is None:
             metrics = self._metrics
             labels = (traffic.name.lower(), report.path.value)
-            counters = metrics.counter("transfers").labels(*labels, key[2]), metrics.counter("transfer_bytes").labels(*labels)
+            counters = metrics.counter("transfers").labels(*labels, outcome), metrics.counter("transfer_bytes").labels(*labels)
             timers = [] if error else [metrics.histogram("transfer_seconds").labels(*labels)]
             if timers and traffic is TrafficClass.HANDOFF:
                 timers.append(metrics.histogram("handoff_tail_seconds").labels(report.path.value))
@@ -202,7 +203,3 @@ class FabricMetrics:
                 self._metrics.counter("tcp_events").remove(peer, signal.value)
             for name in _TCP_TIMES:
                 self._metrics.counter(name).remove(peer)
-
-
-def _name_outcome(error: KvferryError | None) -> str:
-    return _COMPLETE if error is None else error.reason.value

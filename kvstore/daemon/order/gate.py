@@ -27,7 +27,7 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.floors import Floor, Scope
-from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
+from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated, note_block_size
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import FoundValues, ValueQuery
@@ -215,6 +215,8 @@ class Gate:
         if store is not self._named_store:
             self._named_store = store
             self._format_name = f"{disk.directories[0]}:{folder_of(store.stored_layout, store.fingerprint)}"
+        if store.has_only_values and disk.index() is None:  # The saved gaps are loaded while the disk opens.
+            note_block_size(self.order.disk_gaps, self._format_name)
         gaps = self.order.ensure_disk_gaps(self._format_name)
         gaps.update(self.order.logs)
         return gaps

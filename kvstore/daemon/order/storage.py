@@ -381,7 +381,7 @@ class Storage:
         # overwrote the saved position, a restarted sidecar would assume that the disk had missed changes, and distrust the client
         # data on it. So rewrite the file whenever a log advances by a quarter of its capacity.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
-        gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed, order.log_id)
+        gaps = ([each.misses_all for each in order.disk_gaps.values()], order.lost_until, order.lease.closed, order.log_id)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
 
     async def _write_state(self, copy: _Copy) -> None:

@@ -29,6 +29,7 @@ REGRESSION_SEEDS = {
     841283: "a pinned prefix that was restored from disk is uploaded without its tenant",
     384104543: "a delete that found the old value in use keeps hiding the key after a new put",
     804014247: "a slightly smaller disk tier removes an inactive format to keep the active one's empty slots",
+    731432801: "a value that was replaced with another block size returns once the log has forgotten that put",
 }
 
 

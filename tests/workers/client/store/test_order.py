@@ -618,6 +618,41 @@ def test_clients_read_no_replaced_or_deleted_data_after_changing_their_block_siz
         assert writer.get_values(keys) == [OLD, None, None]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("block_bytes", [BLOCK, 16 * BLOCK], ids=["small blocks", "default blocks"])
+def test_value_replaced_with_another_block_size_stays_gone_after_the_log_overflows(
+    join, connect, monkeypatch, block_bytes, restarts
+):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    sidecar = join("a")
+
+    @contextmanager
+    def open_store(size):
+        with connect(None, sidecar, value_block_bytes=size, replace=True) as client:
+            client.lookup_value("waits for the disk")
+            yield client
+        wait_until(lambda: not sidecar.status("store0").info.worker)
+        if restarts:
+            sidecar.stop()
+            sidecar.start()
+
+    with open_store(2 * BLOCK) as client:
+        client.put_value("other", OLD)
+    with open_store(block_bytes) as client:
+        client.put_values(["replaced", "deleted"], [b"old", b"old"])
+        wait_until(lambda: count_on_disk(sidecar) == 2)
+    with open_store(2 * BLOCK) as client:
+        client.put_value("replaced", NEW)
+        client.delete_value("deleted")
+    with open_store(block_bytes) as client:
+        for number in range(5):
+            keys = [f"{number}-{index}" for index in range(4)]
+            client.put_values(keys, [b"filler"] * 4)
+            client.delete_values(keys)
+            time.sleep(0.15)  # The sweep of the disk keeps up, so the overflow itself casts no doubt.
+        assert client.get_values(["replaced", "deleted"]) == [None, None]
+
+
 def test_tenant_that_only_used_put_value_is_listed_on_the_remaining_sidecar_after_a_drain(join, connect):
     def list_tenants(sidecar):
         return [use.namespace for use in sidecar.status("store0").namespaces if use.blocks]
