@@ -337,7 +337,7 @@ def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any
     discovery = {**_make_timeouts(options["socket_timeout"] / (len(url.hosts) + 1)), "retry": Retry(NoBackoff(), 0)}
     discovery |= {name: value for name, value in options.items() if name.startswith("ssl")}
     discovery |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
-    sentinel = _Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
+    sentinel = _Sentinel(url.hosts, sentinel_kwargs=discovery, **options)
     primary = sentinel.master_for(url.path)
     pool = primary.connection_pool
     pool.connection_class(**pool.connection_kwargs)  # This call only validates the URL's options, and does not connect.
@@ -377,6 +377,11 @@ class _NoCommands:
     The parser finds a command's keys, so that redis-py can route it to the right node. EVAL lists its keys explicitly, so scripts
     are routed without the parser.
     """
+
+    def __init__(self) -> None:
+        # redis-py 8.2 reads these two whenever it refreshes the slot map.
+        self.commands: dict[str, object] = {}
+        self.node: object = None
 
     async def initialize(self, node: object = None) -> None:
         pass
