@@ -183,8 +183,8 @@ class DiskBlocks:
             # Placing a group takes milliseconds. Without this pause, all writers would do it in one turn of the event loop.
             await asyncio.sleep(0)
             placed = await self._place_group()
-        if not placed:
-            await self._update(lambda: None)  # An empty update retries any earlier write to the index file that has failed.
+        if not placed:  # Retry any earlier write to the index file that has failed.
+            await asyncio.get_running_loop().run_in_executor(self._threads, self._run_updates)
         num_written = 0
         while placed:
             checksums = await asyncio.get_running_loop().run_in_executor(self._threads, self._copy_out, placed)
