@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvferry.common.hub_timeout import limit_hub_timeout
 from kvferry.errors import ModelFilesError
 
 __all__ = ["WEIGHTS", "cached", "download", "is_name", "name_of", "repository_of"]
@@ -47,6 +48,7 @@ def download(name: str) -> Path:
     from huggingface_hub import model_info, snapshot_download
     from huggingface_hub.errors import RepositoryNotFoundError
 
+    limit_hub_timeout()
     try:
         # Fail here if the Hub is unreachable. snapshot_download would fall back to an incomplete cached snapshot.
         model_info(name, timeout=_HUB_SECONDS)

@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from kvferry.common.hub_timeout import limit_hub_timeout
 from kvferry.errors import ConfigError
 from kvferry.sim.presets import MODELS
 from kvferry.sim.shapes.published import CONFIGS, PRESET_NAMES
@@ -47,6 +48,7 @@ def _download(name: str) -> Path:
     from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import GatedRepoError, RemoteEntryNotFoundError, RepositoryNotFoundError
 
+    limit_hub_timeout()
     what = f"cannot read the model {name}"
     try:
         return Path(hf_hub_download(name, _FILE_NAME))
