@@ -8,6 +8,7 @@ import numpy as np
 
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.device.pages import locate_array, view_pages
+from tests.support import linux
 
 OFFSET = 1 << 36
 """Every allocation is at this offset in its file, so only their keys tell them apart. It is a free address in a sidecar."""
@@ -21,7 +22,7 @@ class MemfdDevice(HostDevice):
         self._files = []
 
     def allocate(self, like, nbytes):
-        fd = os.memfd_create("device-kv")
+        fd = linux.memfd_create("device-kv")
         os.ftruncate(fd, OFFSET + nbytes)
         memory = np.frombuffer(mmap.mmap(fd, nbytes, offset=OFFSET), np.uint8)
         self._files.append((fd, memory))

@@ -18,9 +18,10 @@ from kvferry.errors import ConfigError, MemoryUnavailableError, PeerUnavailableE
 from kvferry.kvstore import arena as arena_module
 from kvferry.kvstore.arena import Arena, ArenaKind, attach_arena, create_arena, send_arena
 from kvferry.kvstore.machine_memory import Available, HugePages, available_memory, free_huge_pages
+from tests.support import linux
 
 MIB = 1 << 20
-DOORBELL = (os.memfd_create("ring"), os.eventfd(0))
+DOORBELL = (linux.memfd_create("ring"), os.eventfd(0))
 
 
 def serve_once(path: Path, arena: Arena | None) -> threading.Thread:
@@ -65,8 +66,8 @@ def test_memory_is_really_reserved_and_cannot_change_its_size() -> None:
     for size in (0, arena.size - 4096, arena.size + 4096):
         with pytest.raises(PermissionError):
             os.ftruncate(arena.fd, size)
-    seals = fcntl.fcntl(arena.fd, fcntl.F_GET_SEALS)
-    assert seals == fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+    seals = fcntl.fcntl(arena.fd, linux.F_GET_SEALS)
+    assert seals == linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL
     arena.close()
 
 
@@ -120,14 +121,14 @@ def test_huge_pages_are_advised_before_the_memory_is_populated(monkeypatch: pyte
             taken.append(os.fstat(fds[-1]).st_blocks)
 
     fds: list[int] = []
-    make = os.memfd_create
+    make = linux.memfd_create
 
     def remembered(name: str, flags: int) -> int:
         fds.append(make(name, flags))
         return fds[-1]
 
     monkeypatch.setattr(mmap, "mmap", Watching)
-    monkeypatch.setattr(os, "memfd_create", remembered)
+    monkeypatch.setattr(os, "memfd_create", remembered, raising=False)
     create_arena(4 * MIB, None).close()
     assert taken
     assert set(taken) == {0}
@@ -138,7 +139,7 @@ def test_arena_closes_its_memfd_if_preallocation_fails(monkeypatch: pytest.Monke
         raise OSError(errno.ENOSPC, "No space left on device")
 
     taken = []
-    take = os.memfd_create
+    take = linux.memfd_create
 
     def taking(name: str, flags: int) -> int:
         taken.append(take(name, flags))
@@ -152,7 +153,7 @@ def test_arena_closes_its_memfd_if_preallocation_fails(monkeypatch: pytest.Monke
         close(fd)
 
     monkeypatch.setattr(os, "posix_fallocate", full)
-    monkeypatch.setattr(os, "memfd_create", taking)
+    monkeypatch.setattr(os, "memfd_create", taking, raising=False)
     monkeypatch.setattr(os, "close", closing)
     with pytest.raises(MemoryUnavailableError, match="No space left"):
         create_arena(4 * MIB, None)
@@ -211,7 +212,7 @@ def test_where_memfd_is_forbidden_an_unnamed_file_in_dev_shm_serves(
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     before = set(Path("/dev/shm").iterdir())
-    monkeypatch.setattr(os, "memfd_create", forbidden)
+    monkeypatch.setattr(os, "memfd_create", forbidden, raising=False)
     arena = create_arena(MIB, None)
     assert arena.kind is ArenaKind.FILE
     assert "memfd_create is unavailable" in caplog.text
@@ -222,14 +223,14 @@ def test_where_memfd_is_forbidden_an_unnamed_file_in_dev_shm_serves(
 
 def test_arena_uses_normal_pages_if_huge_page_allocation_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arena_module, "free_huge_pages", lambda: HugePages(2 * MIB, 1 << 40))
-    monkeypatch.setattr(os, "memfd_create", partial(_no_huge, os.memfd_create))
+    monkeypatch.setattr(os, "memfd_create", partial(_no_huge, linux.memfd_create), raising=False)
     arena = create_arena(MIB, None)
     assert arena.kind is ArenaKind.MEMFD
     arena.close()
 
 
 def _no_huge(make: Callable[[str, int], int], name: str, flags: int) -> int:
-    if flags & os.MFD_HUGETLB:
+    if flags & linux.MFD_HUGETLB:
         raise OSError(errno.ENOSYS, "no hugetlbfs")
     return make(name, flags)
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from tests.fakes.dmabufs import OFFSET
+from tests.support import linux
 from tests.support.daemons import Daemon, directory_server
 from tests.workers.vllm.handoff.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
 
@@ -39,7 +40,7 @@ async def test_gpudirect_send_delivers_the_pages(tmp_path, hosts, can_register, 
             stack.push_async_callback(daemons[-1].close)
         for daemon in daemons:
             await daemon.ready(directory)
-        stack.callback(os.close, fd := os.memfd_create("device-kv"))
+        stack.callback(os.close, fd := linux.memfd_create("device-kv"))
         os.ftruncate(fd, OFFSET + CACHE.pool_bytes)
         memory = np.frombuffer(mmap.mmap(fd, CACHE.pool_bytes, offset=OFFSET), np.uint8)
         p = DeviceRank(daemons[0], layout=layouts[0], memory=memory, gpudirect=True)

@@ -23,6 +23,7 @@ from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.transfer.verbs.trial import refusal_of_dma_bufs, write_and_read
 from tests.rdma.hosts import resources
 from tests.rdma.posting import Window, move
+from tests.support import linux
 
 PAGE = mmap.PAGESIZE
 UDMABUF = Path("/dev/udmabuf")
@@ -165,9 +166,9 @@ def dma_buf() -> Iterator[int]:
     """Two pages of the kernel's memory."""
     if not UDMABUF.exists():
         pytest.skip("needs /dev/udmabuf")
-    memory = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    memory = linux.memfd_create("test", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
     os.ftruncate(memory, 2 * PAGE)
-    fcntl.fcntl(memory, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+    fcntl.fcntl(memory, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK)
     with UDMABUF.open("rb") as maker:
         made = fcntl.ioctl(maker, UDMABUF_CREATE, bytearray(struct.pack("<IIQQ", memory, 0, 0, 2 * PAGE)))
     yield made

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -31,6 +32,7 @@ def check_out(directory, commit=COMMIT, *other_paths):
     directory.mkdir()
     extract(directory, commit, "kvferry", "kvstore", "proto", "router", "transfer", "workers", *other_paths)
     _share_bytecode(directory, commit)
+    shutil.copy(Path(__file__).with_name("released_site.py"), directory / "sitecustomize.py")
     # The tree has no compiled core, so it runs its pure-Python fallback.
     return ("env", f"--chdir={directory}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={directory}")
 

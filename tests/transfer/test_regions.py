@@ -15,6 +15,7 @@ from kvferry.errors import InternalError, ProtocolError
 from kvferry.transfer.protocol.wire import MAX_REGIONS, RegionInfo, RegionKind
 from kvferry.transfer.regions import Regions, peer_memories
 from kvferry.types import Path
+from tests.support import linux
 from tests.transfer.transports.target_rig import SharedArena
 
 
@@ -119,8 +120,8 @@ def test_peer_memory_regions_that_do_not_match_their_file_descriptors_are_refuse
     # A file that can be cut is not mapped, whatever it was called; one that cannot may be.
     assert peer_memories(told(8192), [file], 1, readable_only=False)[0][0] == RegionKind.FILE
     assert peer_memories(told(8192, RegionKind.FILE), [arena.fd], 1, readable_only=False)[0][0] == RegionKind.MEMFD
-    grows = os.memfd_create("grows", os.MFD_ALLOW_SEALING)
+    grows = linux.memfd_create("grows", linux.MFD_ALLOW_SEALING)
     os.ftruncate(grows, 8192)
-    fcntl.fcntl(grows, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+    fcntl.fcntl(grows, linux.F_ADD_SEALS, linux.F_SEAL_GROW)
     assert peer_memories(told(8192), [grows], 1, readable_only=False)[0][0] == RegionKind.FILE
     os.close(grows)

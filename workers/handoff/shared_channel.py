@@ -20,6 +20,8 @@ from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.messages import ToRank
 from kvferry.transfer.exchange.serial import Serial
 
+_EPOLLEXCLUSIVE = 1 << 28  # From linux/eventpoll.h. Portable builds of Python lack this constant.
+
 
 class _Waiter:
     """The epoll set in which the engine's thread waits. Its descriptors stay open for as long as any thread refers to it."""
@@ -106,5 +108,5 @@ class SharedChannel(Channel):
 
 def _watch(fd: int) -> select.epoll:
     epoll = select.epoll()
-    epoll.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+    epoll.register(fd, select.EPOLLIN | _EPOLLEXCLUSIVE)
     return epoll

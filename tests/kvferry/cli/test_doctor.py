@@ -172,7 +172,7 @@ def test_without_memfd_doctor_reports_shared_memory_as_slow_and_limited_by_dev_s
     def refused(name: str, flags: int = 0) -> int:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr("os.memfd_create", refused)
+    monkeypatch.setattr("os.memfd_create", refused, raising=False)
     rows = {row.what: row for row in examine(DoctorConfig(port=0, pool_bytes=1 << 50))}
     assert rows["shared memory"].state is CheckState.SLOW
     assert rows["/dev/shm"].prevents_serving

@@ -26,6 +26,9 @@ def test_memfd_is_created_and_sealed_even_if_python_lacks_os_memfd_create(monkey
 
 def test_only_the_memfd_module_uses_os_functions_that_some_pythons_lack():
     root = Path(__file__).parents[3]
-    pattern = re.compile(r"os\.(memfd_create|MFD_|pidfd_open)|fcntl\.F_\w*SEAL")
+    pattern = re.compile(
+        r"os\.(memfd_create|MFD_|pidfd_open|P_PIDFD|RWF_|copy_file_range)|fcntl\.F_\w*SEAL"
+        r"|select\.EPOLLEXCLUSIVE|signal\.pidfd_send_signal|mmap\.MADV_FREE"
+    )
     sources = (path for name in ("kvferry", "kvstore", "router", "transfer", "workers") for path in (root / name).rglob("*.py"))
     assert [path.name for path in sources if pattern.search(path.read_text())] == ["memfd.py"]

@@ -34,6 +34,7 @@ from kvferry.node import NodeInfo
 from kvferry.transfer.native import Doorbell
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, RequestId
 from tests.kvstore.daemon.small_node import WORKER
+from tests.support import linux
 
 NODE = NodeInfo(NodeAddress(NodeId("n"), Incarnation("0" * 16)), "127.0.0.1:1", DataEndpoint("h", "/d", "t:1"), None)
 
@@ -142,7 +143,7 @@ async def test_sidecar_shares_its_memory_arena_only_with_processes_of_the_same_u
     arena = create_arena(4096, None)
     path = tmp_path / "memory.sock"
     server = MemorySocket(path, arena)
-    doorbell = (os.memfd_create("ring"), os.eventfd(0))
+    doorbell = (linux.memfd_create("ring"), os.eventfd(0))
     attached: list[tuple[int, tuple[int, int]]] = []
     task = asyncio.create_task(server.run(lambda: attached[-1] if attached else None))
     with pytest.raises(PeerUnavailableError, match="while a worker is attached"):

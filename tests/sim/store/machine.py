@@ -56,6 +56,7 @@ from tests.sim.store.drives import FileSystem
 from tests.sim.store.growing import Growing
 from tests.sim.store.network import Network, RemoteDirectory
 from tests.sim.store.plan import BLOCK_BYTES, EPOCH_SECONDS, LOG_CAPACITY
+from tests.support import linux
 
 MAX_RETRY_SECONDS = 2.0
 POLL_SECONDS = 0.5
@@ -331,7 +332,7 @@ class Machine:
         return arena
 
     def _allocate(self, config, nbytes, *_, is_sparse=False, **__):
-        fd = os.memfd_create("arena")
+        fd = linux.memfd_create("arena")
         process = current()
         sparse_bytes = self.growing.choose_size(nbytes) if is_sparse else None
         os.ftruncate(fd, sparse_bytes or nbytes)

@@ -23,6 +23,7 @@ import numpy.typing as npt
 import pytest
 
 from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
+from tests.support import linux
 from tests.support.random_bytes import draw_bytes
 
 PATIENCE = 30.0
@@ -88,9 +89,9 @@ def command(kind: int, **fields: Any) -> bytes:
 
 
 def sealed_memory(size: int) -> tuple[int, Bytes]:
-    fd = os.memfd_create("kvferry-test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = linux.memfd_create("kvferry-test", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
     os.ftruncate(fd, size)
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+    fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW)
     return fd, mapped(fd, size)
 
 

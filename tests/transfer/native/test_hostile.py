@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 from kvferry.native.status import EndpointEvent, EventKind, Status, Verb
+from tests.support import linux
 from tests.transfer.native.native_rig import (
     ACK,
     ANSWER,
@@ -449,7 +450,7 @@ class TestRings:
         """An unsealed file is either rejected or safe to truncate."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
-        fd = os.memfd_create("unsealed", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         os.ftruncate(fd, SIZE)
         with near, far, pytest.raises((ValueError, OSError)):
             side.endpoint.serve_shm(far.fileno(), *ring, [(0, fd, 0, 0, SIZE, True)])
@@ -627,7 +628,7 @@ class TestTargets:
         """File regions are read with system calls, so truncation causes SOURCE_LOST instead of SIGBUS."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
-        fd = os.memfd_create("unsealed", os.MFD_CLOEXEC)
+        fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC)
         os.ftruncate(fd, SIZE)
         pair = Pair("shm", side, side)
         pair.link = side.endpoint.connect_shm(

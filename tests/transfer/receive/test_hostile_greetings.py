@@ -34,6 +34,7 @@ from kvferry.transfer import native, receiver
 from kvferry.transfer.grants import GrantState, writable
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, Refuse, Welcome, encode
 from kvferry.types import Epoch, GrantId, Path, Verify
+from tests.support import linux
 from tests.transfer.hand_made import WHOLE, Writer, eventually, landed, refused, works
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, Target, address
 
@@ -159,9 +160,9 @@ def pipe() -> int:
 
 
 def memfd(nbytes: int, seals: int = 0) -> int:
-    fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = linux.memfd_create("test", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
     os.ftruncate(fd, nbytes)
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+    fcntl.fcntl(fd, linux.F_ADD_SEALS, seals)
     return fd
 
 
@@ -193,9 +194,9 @@ def find_duplicates(fds: list[int]) -> set[int]:
 
 UNFIT = {
     "a pipe for the ring": (0, pipe),
-    "an arena for the ring": (0, lambda: memfd(1 << 20, fcntl.F_SEAL_SHRINK)),
+    "an arena for the ring": (0, lambda: memfd(1 << 20, linux.F_SEAL_SHRINK)),
     "a ring that can be cut": (0, lambda: memfd(1 << 21)),
-    "an empty ring": (0, lambda: memfd(0, fcntl.F_SEAL_SHRINK)),
+    "an empty ring": (0, lambda: memfd(0, linux.F_SEAL_SHRINK)),
     "a pipe for an event": (1, pipe),
     "a file for an event": (2, lambda: memfd(8)),
     "a pipe for an arena": (3, pipe),
@@ -237,7 +238,7 @@ def file_on(directory: str) -> int:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: memfd(LAYOUT.pool_bytes, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW),
+        lambda: memfd(LAYOUT.pool_bytes, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW),
         lambda: memfd(LAYOUT.pool_bytes),
         lambda: file_on("/dev/shm"),
         lambda: file_on("/tmp"),

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 
 from kvferry.transfer.native.fallback import doorbell as fallback
 from kvferry.transfer.send.doorbell import Announcement, Kind, announcements
+from tests.support import linux
 
 ROOT = Path(__file__).parents[3]
 HEAD = 64
@@ -186,7 +187,7 @@ def test_consumer_ignores_a_ring_tail_that_was_overwritten_in_shared_memory(make
 def test_doorbell_refuses_ring_memory_that_is_unsealed_or_has_an_invalid_header(name: str) -> None:
     module = IMPLEMENTATIONS[name]
     ring_fd, event_fd = module.create_doorbell(8)
-    plain = os.memfd_create("plain", os.MFD_ALLOW_SEALING)
+    plain = linux.memfd_create("plain", linux.MFD_ALLOW_SEALING)
     os.pwrite(plain, os.pread(ring_fd, 1 << 20, 0), 0)
     for wrong in (plain, event_fd):
         with pytest.raises(ValueError, match="sealed"):

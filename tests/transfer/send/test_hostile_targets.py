@@ -40,6 +40,7 @@ from kvferry.transfer.protocol.sockets import (
 from kvferry.transfer.protocol.wire import MAX_REGIONS, Fail, Frame, Identity, Refuse, RegionInfo, RegionKind, Welcome, encode
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId
+from tests.support import linux
 from tests.transfer.ferry_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, Rig, Source, address, nothing_left
 
 TARGET = address("target")
@@ -181,7 +182,7 @@ def read_write(sock: socket.socket) -> int:
 def files(*sizes: int) -> list[int]:
     made = []
     for size in sizes:
-        fd = os.memfd_create("region")
+        fd = linux.memfd_create("region")
         os.ftruncate(fd, size)
         made.append(fd)
     return made

@@ -39,6 +39,7 @@ from kvferry.transfer.integrity.checksums import narrow_target
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, RequestId, Verify
+from tests.support import linux
 from tests.support.random_bytes import draw_bytes
 from tests.transfer.devices import ADDRESS, PORTS
 
@@ -60,9 +61,9 @@ class SharedArena:
     """A sealed memfd, mapped, as a daemon has it."""
 
     def __init__(self, nbytes: int, seed: int | None = None) -> None:
-        self.fd = os.memfd_create("test-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.fd = linux.memfd_create("test-arena", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         os.ftruncate(self.fd, nbytes)
-        fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        fcntl.fcntl(self.fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
         self.mapping = mmap.mmap(self.fd, nbytes, mmap.MAP_SHARED | (0 if seed is None else mmap.MAP_POPULATE))
         self.bytes: npt.NDArray[np.uint8] = np.frombuffer(self.mapping, dtype=np.uint8)
         if seed is not None:

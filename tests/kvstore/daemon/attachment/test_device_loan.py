@@ -17,6 +17,7 @@ from kvferry.transfer.native import verbs
 from kvferry.workers.device.cache_map import map_cache
 from kvferry.workers.handoff.direct.dmabufs import Export
 from tests.fakes.dmabufs import MemfdDevice
+from tests.support import linux
 from tests.support.daemons import LAYOUT, Daemon, Worker, directory_server, worker_info
 
 pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
@@ -127,7 +128,7 @@ async def test_gpu_memory_stays_reserved_after_a_disconnect_until_the_sidecar_ex
 
     def accept(connection):
         connection.recv(1)
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = linux.pidfd_open(process.pid)
         socket.send_fds(connection, [ACCEPTED], [pidfd])
         os.close(pidfd)
         connection.recv(1), connection.recv(1)

@@ -20,6 +20,7 @@ from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.types import RequestId
+from tests.support import linux
 from tests.system.e2e.chaos.plan import Fault, Kind
 from tests.system.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.system.e2e.cluster_process import ClusterProcess
@@ -36,13 +37,13 @@ async def act(cluster: ClusterProcess, fault: Fault) -> bool:
     with contextlib.ExitStack() as stack:
         try:
             pid = cluster.pid(fault.process)
-            process = os.pidfd_open(pid)
+            process = linux.pidfd_open(pid)
             stack.callback(os.close, process)
             match fault.kind:
                 case Kind.KILL:
-                    signal.pidfd_send_signal(process, signal.SIGKILL)
+                    linux.pidfd_send_signal(process, signal.SIGKILL)
                 case Kind.STOP:
-                    signal.pidfd_send_signal(process, signal.SIGSTOP)
+                    linux.pidfd_send_signal(process, signal.SIGSTOP)
                     stack.callback(_resume, process)
                     await asyncio.sleep(fault.seconds)
                 case Kind.CUT:
@@ -59,7 +60,7 @@ async def act(cluster: ClusterProcess, fault: Fault) -> bool:
 
 def _resume(process: int) -> None:
     with contextlib.suppress(ProcessLookupError):  # killed while it was stopped
-        signal.pidfd_send_signal(process, signal.SIGCONT)
+        linux.pidfd_send_signal(process, signal.SIGCONT)
 
 
 def _cut(pid: int, process: int, share: float, rng: Random, port: int | None) -> bool:

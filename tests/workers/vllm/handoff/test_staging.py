@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import os
 import re
 from dataclasses import replace
 
@@ -19,6 +18,7 @@ from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import StepPlan
 from kvferry.workers.vllm.settings import settings_of
 from tests.fakes.device import EmulatedDevice
+from tests.support import linux
 from tests.support.daemons import FINGERPRINT, LocalDaemon, directory_server, eventually, processes
 from tests.workers.vllm.handoff.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
 
@@ -243,7 +243,7 @@ async def test_pending_sends_are_freed_when_the_sidecar_dies_and_handoffs_work_a
 @pytest.mark.parametrize("cause", ["cannot export", "dma-buf|no RDMA device"], ids=["device", "sidecar"])
 async def test_refused_gpudirect_falls_back_and_is_reported(start, monkeypatch, cause):
     if cause != "cannot export":
-        monkeypatch.setattr(EmulatedDevice, "export_dma_buf", lambda *_: (os.memfd_create("kv"), 0))
+        monkeypatch.setattr(EmulatedDevice, "export_dma_buf", lambda *_: (linux.memfd_create("kv"), 0))
     p = await start(gpudirect=True)
     d = await start()
     p.prefill("r", [1, 2])
