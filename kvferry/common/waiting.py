@@ -52,6 +52,39 @@ async def run_as_task(work: Awaitable[T], seconds: float | None = None) -> async
         task.cancel()
 
 
+def shield(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Return a future with the outcome of ``work``, whose cancellation leaves ``work`` running.
+
+    From Python 3.14 on, ``asyncio.shield`` logs an error if ``work`` fails after that, even if its owner handles the failure.
+    """
+    inner = asyncio.ensure_future(work)
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if outer.done():
+            ignore_outcome(inner)
+        elif inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(pass_on)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
+    return outer
+
+
+async def await_to_end(work: asyncio.Future[T]) -> T:
+    """Return the result of ``work``. If the caller is cancelled, still wait for ``work`` first."""
+    try:
+        return await shield(work)
+    finally:
+        await asyncio.wait([work])
+
+
 def ignore_outcome(done: asyncio.Future[Any]) -> None:
     """As a done callback, keep asyncio from logging an error as never retrieved. Awaiting ``done`` still raises it."""
     if not done.cancelled():

@@ -22,6 +22,7 @@ from pathlib import Path
 from kvferry.common.children import signal_child
 from kvferry.common.installation import build_module_command
 from kvferry.common.options import environment_of_children, to_arguments
+from kvferry.common.waiting import shield
 from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.progress import extend_wait
@@ -251,7 +252,7 @@ class Cluster:
 
     async def failed(self) -> None:
         """Wait until the cluster fails permanently, and raise the cause."""
-        await asyncio.shield(self._failure)
+        await shield(self._failure)
 
     async def stop(self, impatient: asyncio.Event) -> None:
         """Stop all processes with SIGTERM, followed by SIGKILL after a grace period or as soon as ``impatient`` is set.

@@ -22,6 +22,7 @@ from kvferry.common import logs, open_files
 from kvferry.common.protocol.pool_lists import ListPools, PoolList, build_pool_list
 from kvferry.common.supervisor import describe_failures
 from kvferry.common.values import name_list
+from kvferry.common.waiting import shield
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
 from kvferry.config.common import AUTO_SIZE
 from kvferry.control import OpenRank
@@ -228,7 +229,7 @@ class Sidecar:
             self._spawn(*pool.loops)
             if pool_id.purpose.holds_kv:
                 self._drain.add(pool.node, pool.services.migration)
-            await asyncio.shield(self._serve_pool(pool_id, pool))
+            await shield(self._serve_pool(pool_id, pool))
         return self._nodes[pool_id]
 
     async def _register_rank(self, request: OpenRank, pool_id: PoolId) -> None:
@@ -316,7 +317,7 @@ class Sidecar:
             partial(create, may_shrink=may_shrink, is_sparse=spec.is_sparse, count_staging=self._count_staging_bytes)
         )
         try:
-            return await asyncio.shield(allocation)
+            return await shield(allocation)
         except asyncio.CancelledError:
             allocation.add_done_callback(lambda _: None if allocation.exception() else allocation.result().close())
             raise

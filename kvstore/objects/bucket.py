@@ -34,6 +34,7 @@ from obstore.store import AzureStore, GCSStore, HTTPStore, LocalStore, S3Store, 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.redact import redact
+from kvferry.common.waiting import shield
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError, Where
 from kvferry.kvstore.objects import local_files
 from kvferry.kvstore.objects.cooldown import Cooldown
@@ -355,7 +356,7 @@ class Bucket:
         request = asyncio.ensure_future(call)
         request.add_done_callback(lambda _: request.cancelled() or request.exception())
         try:
-            return await asyncio.shield(request)
+            return await shield(request)
         except asyncio.CancelledError:
             if self._straggler is None or self._straggler.done():
                 self._straggler = request

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 from weakref import WeakKeyDictionary
 
+from kvferry.common.waiting import shield
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
@@ -222,7 +222,7 @@ def _blocks_for_who_let_go() -> Iterator[Patch]:
     plain = Restorer.acquire
 
     async def acquire(self: Restorer, request: Acquire) -> Acquired:
-        return await asyncio.shield(plain(self, request))  # though the call is cancelled
+        return await shield(plain(self, request))  # though the call is cancelled
 
     yield Restorer, "acquire", acquire
     yield Restorer, "give_up", lambda self, owner: None

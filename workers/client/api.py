@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
 from kvferry.common.backports import Self
+from kvferry.common.waiting import shield
 from kvferry.types import DevicePath
 from kvferry.workers.client.handoff.paged_cache import PagedCache
 from kvferry.workers.client.memory.arrays import Array
@@ -211,7 +212,7 @@ class AsyncClient(BaseClient):
         await self.close()
 
     async def close(self) -> None:
-        await asyncio.shield(asyncio.wrap_future(self._close()))
+        await shield(asyncio.wrap_future(self._close()))
 
     async def put(self, tokens: Integers, kv: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
         return await self._copy_tokens(tokens, kv, retention_seconds, timeout, put=True)

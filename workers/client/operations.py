@@ -19,6 +19,7 @@ import numpy as np
 
 from kvferry.common.priority import go_first
 from kvferry.common.values import parse_enum, parse_name, parse_size
+from kvferry.common.waiting import shield
 from kvferry.control import OpenRank
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Namespace
@@ -99,7 +100,7 @@ class _SidecarStart:
         if self._embedded is not None:
             if self._starting is None:
                 self._starting = self._jobs.spawn(self._embedded.start())
-            await asyncio.shield(self._starting)
+            await shield(self._starting)
 
 
 class BaseClient:

@@ -14,6 +14,7 @@ import torch
 from kvferry import security
 from kvferry.common import logs, tracing
 from kvferry.common.lifeline import die_with_parent
+from kvferry.common.waiting import shield
 from kvferry.config import WorkerConfig, require_reachable
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
@@ -119,7 +120,7 @@ class _EngineRunner:
         """
         self._service.detach()
         if self._engine is not None:
-            await asyncio.shield(asyncio.wrap_future(self._engine.fail_all(error)))
+            await shield(asyncio.wrap_future(self._engine.fail_all(error)))
         if self._arena is not None:
             self._arena.close()
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from kvferry.common import tracing
 from kvferry.common.protocol.generation import Token, WorkerLoad
+from kvferry.common.waiting import shield
 from kvferry.control import DecodeWork, Empty, PrefillOutput, PrefillWork, PromptKeys, PushOpen
 from kvferry.errors import (
     CancelledByCallerError,
@@ -148,7 +149,7 @@ class WorkerService:
             if submitted:
                 _cancel_sequence(engine, decode_owner(work.request), Stage.DECODE)
             else:
-                await asyncio.shield(asyncio.create_task(_release_unused(attachment, work)))
+                await shield(asyncio.create_task(_release_unused(attachment, work)))
 
     def _require_attached(self, stage: Stage) -> tuple[Engine, Attachment]:
         if self._engine is None or self._attachment is None:

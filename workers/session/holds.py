@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvferry.common.backports import Self
+from kvferry.common.waiting import shield
 from kvferry.control import Acquire, Lease, ReservePart, Seal
 from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -183,8 +184,9 @@ class Hold:
         self._may_hold = True
         if self._attachment.calls.keeps_order(method):
             return await self._attachment.ask(method, request, seconds)
-        call = self._call = self._tasks.spawn(self._attachment.ask(method, request, seconds))
-        return await asyncio.shield(call)
+        call = self._tasks.spawn(self._attachment.ask(method, request, seconds))
+        self._call = call
+        return await shield(call)
 
     async def _ask_until_admitted(self, method: rpc.Rpc[Any, T], request: object, seconds: float = _CALL_SECONDS) -> T:
         """Call the sidecar, and retry for as long as it reports that it has no free blocks, or that its disk or peer is busy."""

@@ -17,6 +17,7 @@ import numpy as np
 
 from kvferry._released.shards.plan import plan_slot, plan_slots
 from kvferry.common.logs import shown
+from kvferry.common.waiting import shield
 from kvferry.errors import LayoutMismatchError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
@@ -114,7 +115,7 @@ class Ranks:
         call = in_own_thread(work)
         self._disk_calls[call] = asyncio.get_running_loop().time()
         call.add_done_callback(self._disk_calls.pop)
-        return asyncio.shield(call)
+        return shield(call)
 
     async def can_use_disks(self) -> bool:
         """Return whether any of the per-rank KV files that earlier kvferry releases left on disk can be read now.

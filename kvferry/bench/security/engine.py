@@ -11,6 +11,7 @@ from kvferry import security
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.options import parse
 from kvferry.common.protocol.generation import FinishReason, Token
+from kvferry.common.waiting import shield
 from kvferry.config import WorkerConfig
 from kvferry.control import Acquire, DecodeWork, PrefillOutput, PrefillWork, PushOpen
 from kvferry.errors import PeerUnavailableError
@@ -60,14 +61,14 @@ class _Engine:
                 attachment.doorbell.ring(push, 0, 0, 0, 0, Kind.LAST)
                 yield PrefillOutput(await attachment.push(PushOpen(push, owner, work.ticket), _CALL_SECONDS), 0)
         finally:
-            await asyncio.shield(attachment.release(owner))
+            await shield(attachment.release(owner))
 
     async def decode(self, work: DecodeWork, _: rpc.Call) -> AsyncIterator[Token]:
         try:
             await self._attachment.await_grant(work.grant, work.epoch, _CALL_SECONDS)
             yield Token(0, finish=FinishReason.LENGTH)
         finally:
-            await asyncio.shield(self._attachment.release(decode_owner(work.request)))
+            await shield(self._attachment.release(decode_owner(work.request)))
 
 
 async def _serve(config: WorkerConfig) -> None:

@@ -13,9 +13,9 @@ import socket
 from collections.abc import MutableMapping
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from kvferry.common import logs
+from kvferry.common.waiting import await_to_end
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore import device_export as protocol
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
@@ -32,7 +32,6 @@ __all__ = ["serve_loan"]
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _REQUEST_SECONDS = 5.0
 _SYS_PIDFD_OPEN = 434  # pidfd_open has this system call number on both x86-64 and AArch64.
@@ -64,7 +63,7 @@ async def serve_loan(
                 _require_session(node.state, session.number)
             identity = Identity(node.address, Layout.from_json(description.layout), session.worker.fingerprint)
             opening = memory.open_device(node, identity, buffers, description.pieces)
-            device = await _finish(in_own_thread(lambda: registered.enter_context(opening)))
+            device = await await_to_end(in_own_thread(lambda: registered.enter_context(opening)))
         _require_session(node.state, session.number)
         log.info("registered device memory for GPUDirect: %s", logs.shown(bytes=identity.layout.pool_bytes, dmabufs=len(buffers)))
         can_receive = any(each.is_writable for each in buffers)
@@ -74,7 +73,7 @@ async def serve_loan(
         client.send(str(error).encode()[: protocol.MAX_RESPONSE_BYTES])
     finally:
         async with turn:
-            await _finish(in_own_thread(registered.close))
+            await await_to_end(in_own_thread(registered.close))
         with suppress(OSError):
             client.send(protocol.RELEASED)
 
@@ -172,11 +171,3 @@ def _open_own_pidfd(descriptors: ExitStack) -> int:
         raise ConfigError("the worker could not tell when the sidecar has died", why=why, hint=hint)
     descriptors.callback(os.close, pidfd)
     return pidfd
-
-
-async def _finish(work: asyncio.Future[T]) -> T:
-    """Await a thread's result. If the caller is cancelled, still wait for the thread first."""
-    try:
-        return await asyncio.shield(work)
-    finally:
-        await asyncio.wait([work])

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from kvferry import security
 from kvferry.common import logs, tracing
+from kvferry.common.waiting import shield
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Ticket
@@ -250,7 +251,7 @@ class Peers:
         self._note_data_address(peer.address, data_address)
         opening = in_setup_thread(peer.address, partial(_open_socket, located))
         try:
-            sock, cipher = await asyncio.shield(opening)
+            sock, cipher = await shield(opening)
         except asyncio.CancelledError:
             opening.add_done_callback(lambda _: None if opening.exception() else opening.result()[0].close())
             raise

@@ -21,6 +21,7 @@ import grpc.aio
 from kvferry.common.protocol.links import CloseProbe, PortActivity, Probe, ProbeGrant, ProbeOrder
 from kvferry.common.refusals import Refusals
 from kvferry.common.values import name_list
+from kvferry.common.waiting import shield
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.errors import ConfigError, KvferryError, OverloadedError, StaleGrantError
@@ -174,7 +175,7 @@ class Prober:
     async def _get_scratch(self) -> Scratch:
         if self._allocation is None or (self._allocation.done() and self._allocation.exception()):
             self._allocation = in_own_thread(partial(self._create_scratch, self.list_ports()))
-        scratch = await asyncio.shield(self._allocation)
+        scratch = await shield(self._allocation)
         self.data_port.services[scratch.identity.address.node] = partial(self._serve, scratch)
         return scratch
 

@@ -12,6 +12,7 @@ from random import Random
 from msgspec import structs
 
 from kvferry._released import engine_handlers
+from kvferry.common.waiting import shield
 from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, RevokeGrant
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
@@ -161,7 +162,7 @@ class PoolServices:
                 raise
             self.on_attach(None)
             yield attached
-            await asyncio.shield(session.over)  # Several workers may share the session.
+            await shield(session.over)  # Several workers may share the session.
 
     async def _join(self, worker: WorkerInfo, stack: AsyncExitStack) -> tuple[WorkerSession, Attached]:
         """Attach a worker until ``stack`` closes."""

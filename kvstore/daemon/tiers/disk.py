@@ -23,7 +23,7 @@ from kvferry.common import logs
 from kvferry.common.backoff import Backoff
 from kvferry.common.pacing import pace
 from kvferry.common.supervisor import restarting
-from kvferry.common.waiting import ignore_outcome, wait_for_event
+from kvferry.common.waiting import ignore_outcome, shield, wait_for_event
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.slots import ProgressCallback, ignore_progress
@@ -254,7 +254,7 @@ class DiskTier:
         erasing = roots.erase(directory, root, lambda: is_open or self._threads.is_quiet(None))
         erasing.add_done_callback(lambda _: self._opening.release())
         try:
-            await asyncio.shield(erasing)
+            await shield(erasing)
         except OSError as error:
             raise PeerUnavailableError(
                 "the value cannot be stored while a failed drive may have an earlier one",

@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 from kvferry.clock import Clock
 from kvferry.common import logs, tracing
+from kvferry.common.waiting import shield
 from kvferry.control import PushOpen
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, OverloadedError, ProtocolError, Stage, Where
 from kvferry.handoff import HandoffOutcome, HandoffRecord, HandoffReport, PagesReady, Ticket
@@ -307,12 +308,12 @@ class OutgoingTransfers:
     ) -> HandoffReport:
         started = self.clock.now()
         try:
-            handoff = await asyncio.shield(transfer.opening)
+            handoff = await shield(transfer.opening)
             await feed(handoff)
             report = await asyncio.wrap_future(handoff.future)
         except KvferryError as broken:
             error = broken.after(self.clock.now() - started)
-            await asyncio.shield(self._abort(transfer, error))
+            await shield(self._abort(transfer, error))
             raise error from broken.__cause__
         except BaseException:
             _ = self._abort(

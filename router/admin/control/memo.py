@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
+from kvferry.common.waiting import shield
 from kvferry.errors import OverloadedError
 
 __all__ = ["Memo"]
@@ -34,7 +35,7 @@ class Memo(Generic[T]):
             self._entries[key] = time.monotonic(), task
             if len(self._entries) > self._max_entries:
                 del self._entries[next(iter(self._entries))]
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def clear(self) -> None:
         self._entries.clear()

@@ -12,6 +12,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvferry.common.redact import redact
+from kvferry.common.waiting import shield
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, NotFoundError, OverloadedError
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.admin import METHODS
@@ -57,7 +58,8 @@ class ControlPlane:
     async def call(self, method: str, request: Any, caller: str = "") -> Message:
         """Return the method's response. Raises KvferryError."""
         if method in ACTIONS:
-            return METHODS[method].response.message(operation=await self.start(ACTIONS[method], request, caller))
+            build: Callable[..., Message] = METHODS[method].response.message
+            return build(operation=await self.start(ACTIONS[method], request, caller))
         if method == "GetOperation":
             if request.id not in self._operations:
                 raise NotFoundError(f"unknown operation {request.id!r}", hint="Ask the router that started it.", field="id")
@@ -92,7 +94,7 @@ class ControlPlane:
         self._on_change(operation)
         self._running.add(task := asyncio.create_task(self._run(action, request, operation)))
         task.add_done_callback(self._running.discard)
-        if not getattr(request, "background", False) and (error := await asyncio.shield(task)):
+        if not getattr(request, "background", False) and (error := await shield(task)):
             raise error
         return operation
 

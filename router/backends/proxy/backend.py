@@ -13,6 +13,7 @@ from pydantic_core import from_json, to_json
 
 from kvferry.common.protocol.trails import Feature
 from kvferry.common.supervisor import surviving
+from kvferry.common.waiting import shield
 from kvferry.config import Placement, RouterConfig
 from kvferry.errors import InvalidRequestError, KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
@@ -273,7 +274,7 @@ class ProxyBackend(ABC, Generic[M]):
             self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)
             self._refresh = self.spawn(self._list_each(key, only_protected=is_known))
         if not is_known and self._refresh is not None:
-            await asyncio.shield(self._refresh)
+            await shield(self._refresh)
         if model and not registry.serves(model, self.engine):
             is_expected = registry.is_away(model) or registry.is_changing(model, self.engine, now)
             if not (is_expected or self._on_demand.is_at_zero(model) or self._may_serve_unlisted(model)):

@@ -13,6 +13,7 @@ from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.protocol.generation import Token
 from kvferry.common.supervisor import Spawn
+from kvferry.common.waiting import shield
 from kvferry.control import DecodeWork, OpenGrant, PrefillWork, RevokeGrant
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, Stage
 from kvferry.handoff import HandoffReport, Ticket
@@ -162,7 +163,7 @@ class _Attempt:
         keys = tuple(await self._request.compute_keys(self._pair.decode.worker))
         grant = OpenGrant(self._id, len(self._job.prompt), keys, self._run.timeout.seconds_left(), self._job.namespace)
         # The call survives cancellation, so that a grant that arrives late is revoked at once.
-        ticket = await asyncio.shield(self._spawn(self._open_grant(grant)))
+        ticket = await shield(self._spawn(self._open_grant(grant)))
         # While the directory is down, a worker with another model may have taken over the address.
         require_same_fingerprint(self._pair.decode.worker.fingerprint, ticket.fingerprint, self._pair.decode.name, Stage.GRANT)
 

@@ -12,6 +12,7 @@ from typing import Any
 from jinja2 import TemplateError
 from tokenizers import Tokenizer
 
+from kvferry.common.waiting import shield
 from kvferry.errors import ContextLengthError, InvalidRequestError, ModelFilesError
 from kvferry.node import WorkerInfo
 from kvferry.router.backends.reference.chat_template import ChatTemplate, find_template
@@ -147,4 +148,4 @@ class Tokenizers:
             self._loads[key] = task
             log.info("loading the tokenizer of %s from %s", worker.model, worker.model_dir)
         # One client's disconnect must not cancel a load that other requests are waiting for.
-        return await asyncio.shield(task)
+        return await shield(task)

@@ -12,6 +12,7 @@ from typing import Any
 
 from kvferry.common.protocol.retries import PAUSED, RETRY_HEADER
 from kvferry.common.protocol.trails import Feature, Withheld
+from kvferry.common.waiting import shield
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
@@ -372,7 +373,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _keep_prefill_output(self, prefilled: asyncio.Future[bytes]) -> None:
         """Wait for the prefill instance's response. If it failed, its error decides what happens to the request."""
-        if not (answer := await asyncio.shield(prefilled)):
+        if not (answer := await shield(prefilled)):
             await asyncio.Future()
         body = self._call.body
         hidden_mode = body[token_outputs.HIDDEN_STATES] if is_set(body, token_outputs.HIDDEN_STATES) else None

@@ -12,6 +12,7 @@ from typing import Any
 from kvferry.common.protocol.audits import PARAM
 from kvferry.common.protocol.engine_report import ATTEMPT_ID
 from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_SAMPLES, Action, Feature
+from kvferry.common.waiting import shield
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
@@ -179,7 +180,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             if plan and not self._obstacle:
                 self._params = plan.params
                 await self._run.emit(steps.DecodeReady())
-            return await asyncio.shield(sending)
+            return await shield(sending)
         finally:
             sending.add_done_callback(_retrieve_error)
             if not sending.done():

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
+from kvferry.common.waiting import shield
 from kvferry.errors import KvferryError
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.vllm import bodies
@@ -49,7 +50,7 @@ class MovingKv:
         try:
             with contextlib.suppress(TimeoutError):
                 async with running_timeout(seconds):
-                    self._fetched = {sample: await asyncio.shield(sending) for sample, sending in tasks.items()}
+                    self._fetched = {sample: await shield(sending) for sample, sending in tasks.items()}
         finally:
             for sample, sending in tasks.items():
                 if not sending.done():

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from contextlib import aclosing
 
 from msgspec.json import encode
 
+from kvferry.common.waiting import shield
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 from tests.sim.rollout import model, training_checks
@@ -72,7 +72,7 @@ class Server(ABC):
             training_checks.check_routers_call(self._world, self._instance, connection.path)
             # The engine finishes a call whose connection has closed.
             call = self._instance.process.start(_call_route(route, connection))
-            await _respond(send, *await asyncio.shield(call))
+            await _respond(send, *await shield(call))
         elif connection.path == "/v1/completions":  # A router's canary or probe.
             await self._scheduler.wait_for_step()
             await _respond(send, 200, {"choices": [{"text": "", "finish_reason": "length"}], **self._answer_probe(connection)})

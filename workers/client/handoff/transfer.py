@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common.protocol.generation import WorkerLoad
+from kvferry.common.waiting import shield
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import ConfigError, InvalidRequestError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
@@ -105,7 +106,7 @@ class TransferSession(PoolSession):
         # Retrieve the exception, so that asyncio does not log it as never retrieved if the caller was cancelled first.
         waiting.add_done_callback(lambda each: each.cancelled() or each.exception())
         try:
-            return await asyncio.shield(waiting)
+            return await shield(waiting)
         except asyncio.CancelledError:
             self.withdraw(name)
             raise

@@ -6,7 +6,6 @@ The block pool's KV events go into a :class:`FeedLog`, to which routers subscrib
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.protocol.cache_changes import PATH
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.waiting import shield
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
 from kvferry.workers.feed.log import FeedLog
@@ -140,7 +140,7 @@ class _EngineCores:
     async def call(self, method: str, rank: int, argument: str) -> bytes:
         """Call ``method`` on the engine core ``rank``. Return its result, or b"" if it returns nothing or the call fails."""
         # Shield the call from cancellation, because vLLM logs an error if a result arrives for a cancelled call.
-        return await asyncio.shield(self._call(method, rank, argument))
+        return await shield(self._call(method, rank, argument))
 
     async def _call(self, method: str, rank: int, argument: str) -> bytes:
         client = self._state.engine_client.engine_core

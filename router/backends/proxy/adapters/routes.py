@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kvferry.common.logs import shown
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.adapters import MAX_ADAPTERS, MAX_BODY_BYTES, VERSION_HEADER
+from kvferry.common.waiting import shield
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.router.admission.peers import Peers
 from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
@@ -85,7 +86,7 @@ class AdapterRoutes:
         task = asyncio.create_task(self._call_and_log(body, headers, principal.name, is_load=is_load))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
-        response = await asyncio.shield(task)
+        response = await shield(task)
         if response.status == 200 and self._peers.has_any():  # The caller's next request may reach another router.
             await asyncio.sleep(SPREAD_SECONDS)
         return response

@@ -20,6 +20,7 @@ from yarl import URL
 from kvferry.clock import Clock, SystemClock
 from kvferry.common.open_files import explain_exhaustion
 from kvferry.common.redact import redact
+from kvferry.common.waiting import shield
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
@@ -237,7 +238,7 @@ class _Server:
         """Resolve the host once for all the connections of a burst."""
         if self._lookup is None or (self._lookup.done() and self.loop.time() - self._looked_up_at > _DNS_SECONDS):
             self._lookup = self.loop.create_task(self._look_up())
-        found = self._lookup.result() if self._lookup.done() else await asyncio.shield(self._lookup)
+        found = self._lookup.result() if self._lookup.done() else await shield(self._lookup)
         if isinstance(found, tuple):
             raise OSError(*found)
         return found

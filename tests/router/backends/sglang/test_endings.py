@@ -8,6 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from kvferry.common.waiting import shield
 from kvferry.config import Engine
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.sglang import FakeSglang, send_typed_events, serve_pair
@@ -36,7 +37,7 @@ class Pool(FakeSglang):
         prefilled = self.rooms.setdefault(body.get("bootstrap_room", object()), asyncio.Future())
         if self.mode == "prefill":
             prefilled.set_result(not self.messages)
-        elif not await asyncio.shield(prefilled):
+        elif not await shield(prefilled):
             return await fail(request, body, 500, "KVTransferError: the sender aborted or timed out")
         return await (fail(request, body, 503, self.messages.pop()) if self.messages else super().handle(request))
 
