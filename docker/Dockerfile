@@ -1,6 +1,6 @@
 # The build targets are router, daemon, vllm, sglang and worker. docker/build.sh builds them from the repository root.
-# BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
-ARG BASE=docker.io/library/debian:bookworm-slim
+# BASE can be any Debian or Ubuntu image. Without a Python in /usr/local, it gets the distribution's, which must be 3.11 or newer.
+ARG BASE=docker.io/library/python:3.14-slim-bookworm
 ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.36.0
 ARG SGLANG_IMAGE=docker.io/lmsysorg/sglang:v1.0.1
 # The engines import it only if they are set to use it. vLLM 0.36 then needs 0.3.6 or newer.
@@ -21,7 +21,8 @@ COPY workers /workers
 
 FROM ${BASE} AS python
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends ca-certificates python3 python3-pyverbs \
+ && apt-get install --yes --no-install-recommends ca-certificates libibverbs1 librdmacm1 \
+ && { [ -x /usr/local/bin/python3 ] || apt-get install --yes --no-install-recommends python3 python3-pyverbs; } \
  && rm -rf /var/lib/apt/lists/*
 # Create the socket and model directories here so that volumes mounted on them inherit their owner.
 RUN groupadd --gid 10001 kvferry \
@@ -37,7 +38,8 @@ ENV PATH=/opt/kvferry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbi
 FROM python AS build
 ENV KVFERRY_REQUIRE_CORE=1
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends g++ libibverbs-dev libxxhash-dev python3-dev python3-venv \
+ && apt-get install --yes --no-install-recommends g++ libibverbs-dev libxxhash-dev \
+ && { [ -x /usr/local/bin/python3 ] || apt-get install --yes --no-install-recommends python3-dev python3-venv; } \
  && rm -rf /var/lib/apt/lists/*
 RUN python3 -m venv /opt/kvferry
 WORKDIR /src
@@ -50,6 +52,7 @@ RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(
 
 FROM build AS build-daemon
 RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[redis,object,otel]"
+RUN scripts/install-pyverbs /opt/kvferry/bin/python
 
 FROM build AS build-worker
 # The default is a CPU build of torch. Pass a CUDA index, or an empty value to use pip's configured index.

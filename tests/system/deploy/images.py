@@ -28,7 +28,7 @@ class Image:
 
 
 class Builder:
-    """Keeps its images in ``folder``, and builds them on a minimal Debian 12."""
+    """Keeps its images in ``folder``, and builds them on a minimal Debian 12 with this Python in /usr/local."""
 
     def __init__(self, folder):
         settings = folder / "storage.conf"
@@ -43,7 +43,9 @@ class Builder:
         container = self._run("from", "scratch")
         subprocess.run(["mmdebstrap", "--quiet", "--variant=minbase", "bookworm", folder / "base.tar"], check=True)
         self._run("add", container, folder / "base.tar", "/")
-        self._run("config", "--env=PATH=/usr/sbin:/usr/bin", *variables, container)
+        if sys.base_prefix != "/usr":
+            self._run("add", container, Path(sys.base_prefix).resolve(), "/usr/local")
+        self._run("config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin", *variables, container)
         self._run("commit", "--rm", "--format=docker", container, _BASE)
 
     def build(self, target):
