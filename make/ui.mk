@@ -2,13 +2,14 @@
 UI := router/admin/ui
 UI_READY := $(UI)/node_modules/.package-lock.json
 
-PACKAGES.ui := $(if $(shell command -v npm),,nodejs npm)
-PACKAGES.lint-ui := $(PACKAGES.ui)
-PACKAGES.test-ui := $(PACKAGES.ui) chromium-headless-shell nginx
+PACKAGES.test-ui := chromium-headless-shell nginx
 PACKAGES.test-vllm += chromium-headless-shell
 PACKAGES.system-packages += $(PACKAGES.test-ui)
 
-.PHONY: ui lint-ui test-ui clean-ui
+.PHONY: node ui lint-ui test-ui clean-ui
+
+node:
+	@node -e 'process.exit(Number(parseInt(process.versions.node) < 26))' 2>/dev/null || scripts/install-tool nodejs=26
 
 ui: $(UI_READY) ## format the dashboard source and rebuild its bundle
 	cd $(UI) && npm run --silent format && npm run --silent build
@@ -23,5 +24,5 @@ clean: clean-ui
 clean-ui:
 	rm -rf $(UI)/node_modules
 
-$(UI_READY): $(UI)/package.json $(UI)/package-lock.json | system-packages
+$(UI_READY): $(UI)/package.json $(UI)/package-lock.json | node
 	cd $(UI) && npm ci
