@@ -1,10 +1,12 @@
 # Every target installs what it needs. `make help` lists the everyday targets, and `make help-all` all of them.
 
-# Prefer the system Python if it is new enough and has its headers, because python3-pyverbs is built for it. Expand PYTHON only
-# in recipes: on a fresh machine the interpreter does not exist until system-packages has run.
-PYTHON_IS_USABLE := import ensurepip, os, sys, sysconfig as c; sys.exit(sys.version_info < (3, 11) or not os.path.exists(c.get_path("include") + "/Python.h"))
+# The Python of .venv. It comes from conda-forge if PATH lacks it.
+PYTHON_VERSION := $(file <.python-version)
+CONDA_PYTHON := .tools/python-$(PYTHON_VERSION)/bin/python
+PYTHON ?= $(shell python$(PYTHON_VERSION) -c 'import ensurepip, sys; print(sys.executable)' 2>/dev/null || echo $(CONDA_PYTHON))
 PYTHON_IDENTITY := import sys; print(sys.version_info[:2], sys.base_prefix)
-PYTHON ?= $(shell /usr/bin/python3 -c '$(PYTHON_IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+# The Python of the engines' environments. Like their images, those have an older one: SGLang has wheels for 3.11 to 3.13.
+ENGINE_PYTHON ?= /usr/bin/python3
 # This index has small CPU builds of torch; PyPI's Linux builds include several GB of CUDA libraries.
 # If it is unreachable or empty (`make setup TORCH_INDEX=`), pip uses its configured index.
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
@@ -43,6 +45,11 @@ READY := $(VENV)/.ready
 DEMO_MODEL := $(VENV)/.demo-model
 CORE := $(VENV)/.core
 HEADERS := $(VENV)/.headers
+# make/engines.mk has the rules for these.
+ENGINE_VENV := .venv-engine
+ENGINE_READY := $(ENGINE_VENV)/.ready
+ENGINE_CORE := $(ENGINE_VENV)/.core
+ENGINE_PACKAGES := $(ENGINE_VENV)/.packages
 PROTO_VENV := .venv-proto
 PROTO_READY := $(PROTO_VENV)/.ready
 VLLM_VENV := .venv-vllm-$(VLLM)
@@ -192,9 +199,9 @@ clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) .venv-* .tools */native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
-# The pip of Debian 12 takes three times as long to resolve the dependencies.
-$(BUILD_TOOLS): pyproject.toml constraints.txt Makefile | system-packages
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "kvferry needs Python 3.11 or newer. Select one with make PYTHON=...")'
+$(BUILD_TOOLS): pyproject.toml constraints.txt .python-version Makefile | system-packages
+	@[ '$(PYTHON)' != $(CONDA_PYTHON) ] || scripts/install-tool --no-links python=$(PYTHON_VERSION)
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "make needs Python 3.14 or newer. Select one with make PYTHON=...")'
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { echo '$(PYTHON) cannot create virtual environments. Install its venv package, such as python3-venv.' >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 && [ "$$($(BIN)/python -c '$(PYTHON_IDENTITY)')" = "$$($(PYTHON) -c '$(PYTHON_IDENTITY)')" ] \
 	|| { echo 'Creating $(VENV)'; $(PYTHON) -m venv --clear $(VENV); }
@@ -236,10 +243,10 @@ $(CORE): $(BUILD_TOOLS) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp k
 	$(BIN)/python setup.py --quiet build_ext --inplace
 	@if ls kvferry/native/_core.*.so >/dev/null 2>&1; then touch $@; fi
 
-# This file changes when .venv is recreated for another interpreter, which the vLLM environment must follow to load the core.
+# This file changes when .venv is recreated for another interpreter, which the packages that are installed beside it must follow.
 $(VENV)/pyvenv.cfg: | $(BUILD_TOOLS) ;
 
-$(PROTO_READY): proto/requirements.txt | system-packages
-	@$(PROTO_VENV)/bin/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(PROTO_VENV)
+$(PROTO_READY): proto/requirements.txt | $(BUILD_TOOLS)
+	@$(PROTO_VENV)/bin/python -m pip --version >/dev/null 2>&1 || $(BIN)/python -m venv --clear $(PROTO_VENV)
 	$(call pip-install,$(PROTO_VENV)) --requirement proto/requirements.txt
 	@touch $@

@@ -28,8 +28,8 @@ require-gpus:
 
 GPU_ENGINE.vllm = vllm==$(VLLM)
 GPU_ENGINE.sglang = sglang==$(SGLANG)
-.venv-gpu-%/.ready: $(VENV)/pyvenv.cfg | $(READY)
-	$(BIN)/python -m venv --clear $(@D)
+.venv-gpu-%/.ready: $(ENGINE_READY)
+	$(create-engine-venv)
 	$(call pip-install,$(@D)) $(GPU_ENGINE.$*) --editable .
 	@touch $@
 
@@ -39,13 +39,13 @@ bench-gpu: setup-vllm ## measure the connector's time on vLLM's engine thread, o
 bench-descriptors: setup ## count the DMA descriptors of a store copy and of a staging copy; needs no GPU
 	$(BIN)/python -m tests.workers.vllm.store.bench_descriptors $(ARGS)
 
-# The .pth file lends kvferry, its dependencies and pytest. It is written last, or pip would find .venv's torch.
-$(CUDA_VENV)/.ready: tests/system/cuda/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+# The .pth file lends kvferry, its dependencies and pytest. It is written last, or pip would find its lender's torch.
+$(CUDA_VENV)/.ready: tests/system/cuda/requirements.txt $(ENGINE_READY) | $(ENGINE_PACKAGES)
 	@echo 'Creating $(CUDA_VENV) (a few minutes, 6 GB)'
-	$(BIN)/python -m venv --clear $(CUDA_VENV)
+	$(create-engine-venv)
 	$(call pip-install,$(CUDA_VENV)) --no-compile --requirement $<
 	$(call pip-install,$(CUDA_VENV)) --no-compile --no-deps vllm==$(CUDA_VLLM)
-	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(CUDA_VENV))/kvferry.pth"
+	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(ENGINE_VENV))" >"$(call site-packages,$(CUDA_VENV))/kvferry.pth"
 	@touch $@
 
 $(CUDA_STANDIN): $(wildcard tests/system/cuda/standin/*) $(CUDA_VENV)/.ready

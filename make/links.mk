@@ -25,5 +25,5 @@ bench-network: setup $(MOONCAKE_PACKAGES)/.ready ## run concurrent hand-offs ove
 
 $(MOONCAKE_PACKAGES)/.ready: $(VENV)/pyvenv.cfg | $(READY)
 	rm -rf $(@D)
-	$(call pip-install,$(VENV)) --no-deps --target $(@D) mooncake-transfer-engine-non-cuda==0.3.13.post1
+	$(call pip-install,$(VENV)) --no-deps --target $(@D) mooncake-transfer-engine-non-cuda==0.3.15
 	@touch $@

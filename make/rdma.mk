@@ -1,8 +1,15 @@
+PYVERBS := $(VENV)/.pyverbs
 PACKAGES.test-rdma-vllm := $(PACKAGES.test-rdma) $(PACKAGES.setup-vllm)
 
 .PHONY: test-rdma-vllm sim-rails
 
 test-rdma: export KVFERRY_RDMA_GUESTS = $(JOBS)
+test-rdma test-slow test-ci: $(PYVERBS)
+
+# Debian's python3-pyverbs is for its own Python.
+$(PYVERBS): $(VENV)/pyvenv.cfg | $(BUILD_TOOLS) system-packages
+	scripts/install-pyverbs $(BIN)/python
+	@touch $@
 
 test-rdma-vllm: setup .venv-vllm-$(CPU_VLLM)/bin/kvferry ## run the device path rdma between two real vLLMs; needs the RDMA hosts A and B
 	KVFERRY_VLLM_PYTHON='$(abspath .venv-vllm-$(CPU_VLLM))/bin/python' $(PYTEST) tests/rdma/test_vllm.py $(ARGS)

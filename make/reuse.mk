@@ -12,9 +12,9 @@ bench-reuse: setup $(REUSE_KVFERRY) $(REUSE_PACKAGES)/.ready $(REUSE_MODEL)/conf
 	PYTHONPATH='$(abspath $(REUSE_PACKAGES))' OMP_NUM_THREADS=1 $(REUSE_KVFERRY) bench reuse --engine vllm \
 		--model $(REUSE_MODEL) --vllm-args=--enforce-eager $(ARGS)
 
-$(REUSE_PACKAGES)/.ready: tests/kvferry/bench/requirements-reuse.txt $(VENV)/pyvenv.cfg | $(READY)
+$(REUSE_PACKAGES)/.ready: tests/kvferry/bench/requirements-reuse.txt $(ENGINE_READY)
 	rm -rf $(@D)
-	$(call pip-install,$(VENV)) --no-deps --target $(@D) --constraint constraints.txt --requirement $<
+	$(call pip-install,$(ENGINE_VENV)) --no-deps --target $(@D) --constraint constraints.txt --requirement $<
 	@touch $@
 
 $(REUSE_MODEL)/config.json: | $(READY)

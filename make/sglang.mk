@@ -45,12 +45,10 @@ bench-sglang: setup-sglang ## run `kvferry bench sglang` on the CPU, in a privat
 	$(if $(findstring --model,$(ARGS)),,$(BIN)/python -c 'from kvferry import config; from kvferry.workers import models; models.resolve_model(config.UpConfig().model)')
 	$(SGLANG_RUN) $(BIN)/python -m tests.sglang bench sglang $(ARGS)
 
-$(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+$(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(ENGINE_READY)
 	@echo 'Creating $(SGLANG_VENV) (a few minutes, 1.8 GB)'
-	$(BIN)/python -m venv --clear $(SGLANG_VENV)
-	@site=$(call site-packages,$(SGLANG_VENV)); \
-	cp -al "$(call site-packages,$(VENV))"/*torch* "$$site" 2>/dev/null || rm -rf "$${site:?}"/*torch*
-	$(call install-torch,$(SGLANG_VENV),torch==2.13.0)
+	$(create-engine-venv)
+	$(call install-torch,$(SGLANG_VENV),$(ENGINE_TORCH))
 	$(call pip-install,$(SGLANG_VENV)) --no-deps --requirement $<
 ifneq ($(SGLANG),$(PINNED_SGLANG))
 	$(call pip-install,$(SGLANG_VENV)) --no-deps sglang==$(SGLANG)
@@ -58,7 +56,7 @@ endif
 	@touch $@
 
 # SGLang finds the plugin through the entry point in the package's metadata.
-$(SGLANG_VENV)/.linked: $(SGLANG_VENV)/.ready pyproject.toml
+$(SGLANG_VENV)/.linked: $(SGLANG_VENV)/.ready $(ENGINE_CORE) pyproject.toml
 	@site=$(call site-packages,$(SGLANG_VENV)); rm -rf "$${site:?}"/kvferry-*.dist-info; \
 	$(BIN)/python setup.py --quiet dist_info --output-dir "$$site" && echo '$(CURDIR)' >"$$site/kvferry.pth"
 	@touch $@

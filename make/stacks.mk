@@ -17,15 +17,15 @@ test-stacks: setup-stacks ## run the tests against real Dynamo and Ray Serve, in
 # Creates $(@D) with the requirements in $< over the environment $(1), whose own .pth files apply too.
 define install-stack
 @echo 'Creating $(@D)'
-$(BIN)/python -m venv --clear --without-pip $(@D)
-$(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet $(INSTALL_FLAGS) \
+$(ENGINE_VENV)/bin/python -m venv --clear --without-pip $(@D)
+$(ENGINE_VENV)/bin/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet $(INSTALL_FLAGS) \
 	--no-compile --no-deps --requirement $<
 @echo "import site; site.addsitedir('$(call site-packages,$(1))')" >"$(call site-packages,$(@D))/vllm.pth"
 @touch $@
 endef
 
-.venv-stack-dynamo/.ready: tests/system/stacks/dynamo-requirements.txt $(VENV)/pyvenv.cfg | $(DYNAMO_VLLM_VENV)/bin/kvferry
+.venv-stack-dynamo/.ready: tests/system/stacks/dynamo-requirements.txt $(ENGINE_READY) | $(DYNAMO_VLLM_VENV)/bin/kvferry
 	$(call install-stack,$(DYNAMO_VLLM_VENV))
 
-.venv-stack-ray/.ready: tests/system/stacks/ray-requirements.txt $(VENV)/pyvenv.cfg | $(RAY_VLLM_VENV)/bin/kvferry
+.venv-stack-ray/.ready: tests/system/stacks/ray-requirements.txt $(ENGINE_READY) | $(RAY_VLLM_VENV)/bin/kvferry
 	$(call install-stack,$(RAY_VLLM_VENV))

@@ -306,7 +306,7 @@ async def stop(server: grpc.aio.Server, grace_seconds: float | None) -> None:
 
 def _should_log(record: logging.LogRecord) -> bool:
     """Filter out the traceback that gRPC logs when a caller dies just before its call completes."""
-    return record.exc_info is None or type(record.exc_info[1]).__name__ != "ExecuteBatchError"
+    return not record.exc_info or type(record.exc_info[1]).__name__ != "ExecuteBatchError"
 
 
 def serve(

@@ -19,7 +19,7 @@ def main():
     (port,) = discover()
     gid = choose_gid(port, unused)
     queue = sending_queue(Adapter(port))
-    peer = replace(queue.address(gid), gid=IPv6Address(f"::ffff:{unused}").exploded)
+    peer = replace(queue.address(gid), gid=IPv6Address(f"::ffff:{unused}").packed.hex(":", 2))
 
     def tick():
         while True:

@@ -180,8 +180,14 @@ class SimLoop(asyncio.BaseEventLoop):
         return due
 
     def create_task(
-        self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], *, name: object = None, context: Context | None = None
+        self,
+        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        *,
+        name: object = None,
+        context: Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
+        """Schedule a task. It ignores ``eager_start``, because a process can stop or die between any two steps."""
         task = asyncio.Task(coro, loop=self, name=None if name is None else str(name), context=context)
         self._tasks.append((task, context.get(_PROCESS) if context is not None else current()))
         return task

@@ -126,5 +126,6 @@ def _mark(state: Mapping[str, torch.Tensor], step: int) -> None:
 
 
 def _broadcast(state: Mapping[str, torch.Tensor]) -> None:
-    for work in [dist.broadcast(tensor, 0, async_op=True) for tensor in state.values()]:
+    started = [dist.broadcast(tensor, 0, async_op=True) for tensor in state.values()]
+    for work in filter(None, started):
         work.wait()

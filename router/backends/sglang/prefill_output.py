@@ -70,7 +70,7 @@ class PrefillOutput:
             return event
         self._has_experts = True
         rows = (self._source.get("sglext") or {}).get("routed_experts")
-        added = self._identity | {"choices": [], "usage": None, "sglext": {"routed_experts": rows}}
+        added: dict[str, Any] = self._identity | {"choices": [], "usage": None, "sglext": {"routed_experts": rows}}
         return b"data: %b\n\n%b" % (write(added), event) if rows else event
 
     def _merge(self, target: dict[str, Any], index: int, *, is_whole: bool) -> None:

@@ -106,7 +106,7 @@ class StreamJoiner:
 def _join_completions(bodies: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Join the choices and the per-sample fields. Like SGLang, take all else from the first sample."""
     choices = _interleave([each["choices"] for each in bodies])
-    joined = bodies[0] | {"choices": [choice | {"index": index} for index, choice in enumerate(choices)]}
+    joined: dict[str, Any] = bodies[0] | {"choices": [choice | {"index": index} for index, choice in enumerate(choices)]}
     if (summary := joined.get("kvferry")) and summary.get("weights"):
         versions = [version for each in bodies for version in each["kvferry"]["weights"] or ()]
         summary["weights"] = list(dict.fromkeys(versions))

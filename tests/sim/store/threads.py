@@ -57,7 +57,7 @@ class ThreadLoop(SocketLoop):
     def is_on_thread(self):
         return getcurrent() is not self._main
 
-    def create_task(self, coro, *, name=None, context=None):
+    def create_task(self, coro, *, name=None, context=None, eager_start=None):
         task = _Task(coro, next(self._numbers), loop=self, context=context)
         self._tasks.append(task)
         return task

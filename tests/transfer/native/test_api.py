@@ -97,16 +97,14 @@ def parameters(thing: Any) -> list[str]:
 
     Of the core's functions, from the first line of the docstring, where nanobind writes the signature.
     """
-    try:
-        signature = inspect.signature(thing)
-    except ValueError:
+    if type(thing).__module__ == "nanobind":
         found = re.search(r"\((.*)\)", str(thing.__doc__).splitlines()[0])
         assert found is not None, thing
         arguments = re.sub(r"\[[^\[\]]*\]", "", re.sub(r"\[[^\[\]]*\]", "", re.sub(r"\[[^\[\]]*\]", "", found[1])))
         parts = [part.strip() for part in arguments.split(",")]
         return [re.split(r"[:=]", part)[0].strip() + "=" * ("=" in part) for part in parts if part not in ("", "self", "/")]
     out: list[str] = []
-    for parameter in signature.parameters.values():
+    for parameter in inspect.signature(thing).parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and "*" not in out:
             out.append("*")
         if parameter.name != "self":

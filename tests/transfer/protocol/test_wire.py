@@ -60,7 +60,7 @@ regions = st.lists(
 ).map(tuple)
 queues = st.builds(
     QueueAddress,
-    U24, U24, st.ip_addresses(v=6).map(lambda gid: gid.exploded), st.integers(0, 2**16 - 1),
+    U24, U24, st.ip_addresses(v=6).map(lambda gid: gid.packed.hex(":", 2)), st.integers(0, 2**16 - 1),
     st.sampled_from([256, 512, 1024, 2048, 4096]), st.integers(0, 255),
 )  # fmt: skip
 rails = st.builds(
@@ -178,7 +178,7 @@ IDENTITY = Identity(
 )
 
 
-QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").exploded, 0, 1024, 16)
+QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").packed.hex(":", 2), 0, 1024, 16)
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def add_device(
     write(root, {f"{port}/state": state, f"{port}/rate": rate, f"{port}/link_layer": link_layer})
     write(root, {f"{port}/gids/{index}": IPv6Address(0).exploded for index in range(12)})
     for index, (address, kind, netdev) in gids.items():
-        raw = IPv6Address(address if ":" in address else f"::ffff:{address}").exploded
+        raw = IPv6Address(address if ":" in address else f"::ffff:{address}").packed.hex(":", 2)
         write(root, {f"{port}/gids/{index}": raw, f"{port}/gid_attrs/types/{index}": kind})
         if netdev:
             write(root, {f"{port}/gid_attrs/ndevs/{index}": netdev})

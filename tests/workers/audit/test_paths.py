@@ -12,7 +12,7 @@ from tests.workers.handoff.direct.rdma_ranks import POOL_BYTES, Rank
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
-_NEEDS_NIXL = pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
+_NEEDS_NIXL = pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed")
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP, pytest.param(Path.NIXL, marks=_NEEDS_NIXL)])

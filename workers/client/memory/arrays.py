@@ -227,7 +227,7 @@ def _copy_host_rows(dst: npt.NDArray[Any], dst_rows: Indices, src: npt.NDArray[A
 
 
 def _list_offsets(array: npt.NDArray[Any], rows: Indices, axes: list[int]) -> npt.NDArray[np.uint64]:
-    offsets = rows * array.strides[0]
+    offsets: Indices = rows * array.strides[0]
     for axis in axes:
         offsets = np.add.outer(offsets, np.arange(array.shape[axis]) * array.strides[axis])
     return offsets.ravel().view(np.uint64)

@@ -137,9 +137,8 @@ class ServerAdapter:
     def _generate(
         self, original: Callable[..., Any], /, prompt: Any, sampling_params: Any, request_id: str, **options: Any
     ) -> AsyncGenerator[Any, None]:
-        results: AsyncGenerator[Any, None]
         if (stream := CURRENT.get()) is None:
-            results = original(prompt, sampling_params, request_id, **options)
+            results: AsyncGenerator[Any, None] = original(prompt, sampling_params, request_id, **options)
             return results
         generation = self._generations.setdefault(stream, Generation())
         index = len(generation.prompts)

@@ -47,7 +47,7 @@ class Rails:
             remote = [(address, self._size, key, True) for address, key in info.keys]
             link.set_limits(route.adapter.port.settings.max_rail_bytes, route.adapter.port.settings.chain_length)
             link.add_rail(stream.fileno(), queue.qp, [region.mr.lkey for region in route.regions if region], info.mailbox, remote)
-        return number
+        return int(number)
 
     def serve(self, endpoint: Endpoint, stream: socket.socket) -> None:
         """Accept a rail from an initiator that is calling :meth:`connect`."""

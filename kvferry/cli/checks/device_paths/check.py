@@ -89,7 +89,8 @@ class DevicePathCheck:
             "seconds": config.path_timeout,
             "host": config.host_memory,
         }
-        _, (num_gpus, num_tokens, seconds, on_host) = talk.step(self._require_means, lambda _: offer, _read_offer)
+        _, theirs = talk.step(self._require_means, lambda _: offer, _read_offer)
+        num_gpus, num_tokens, seconds, on_host = theirs
         gpus = tuple(None if config.host_memory else pair % self._num_gpus for pair in range(max(self._num_gpus, num_gpus)))
         return _Terms(
             gpus, min(config.prompt_tokens, num_tokens), min(config.path_timeout, seconds), config.host_memory or on_host

@@ -90,7 +90,7 @@ def test_random_cache_groups_are_handed_off_completely_without_changing_other_bl
     hand_off_generated(connect, start_sidecar, rng, [1, 2, 4], "staged")
 
 
-@pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
+@pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed")
 @pytest.mark.parametrize("seed", list_seeds(4))
 def test_random_cache_groups_are_handed_off_without_host_staging(connect, start_sidecar, seed):
     for load, num_direct, num_sectioned in hand_off_generated(connect, start_sidecar, random.Random(seed), [1, 2], "nixl"):
@@ -180,7 +180,7 @@ def test_unequal_block_counts_fail_the_receive(connect, is_window, num_sent, num
     assert_slots_returned(sender, receiver)
 
 
-@pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
+@pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed")
 def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(connect):
     def make_interleaved(value):
         memory = np.full((3, 8, 64), value, np.uint8)  # The first group's arrays enclose that of the second.
@@ -203,7 +203,7 @@ def test_only_the_cache_group_that_cannot_use_nixl_is_staged_through_the_host(co
     assert_slots_returned(sender, receiver)
 
 
-@pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
+@pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed")
 @pytest.mark.parametrize("best", [DevicePath.NIXL, DevicePath.STAGED])
 def test_auto_tries_each_path_with_the_first_block_and_then_sends_all_cache_groups(connect, monkeypatch, best):
     def register(memory):

@@ -26,7 +26,7 @@ from tests.workers.client.sources import LAYOUTS, SidecarProcess, SourceError, S
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 pytestmark = [
-    pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed"),
+    pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed"),
     pytest.mark.xdist_group("client-nixl"),
     pytest.mark.slow,
 ]

@@ -20,7 +20,7 @@ from kvferry.workers.handoff.direct.nixl_agent import Extents, NixlAgent, choose
 from tests.workers.handoff.direct.nixl_source import NBYTES, Source, open_reader
 
 pytestmark = [
-    pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed"),
+    pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed"),
     pytest.mark.xdist_group("nixl"),
 ]
 
@@ -322,7 +322,7 @@ from tests.workers.handoff.direct.nixl_source import open_reader
 logging.basicConfig(filename={str(tmp_path / "log")!r}, filemode="w", format="%(message)s")
 open_reader([numpy.zeros(8, numpy.uint8)]).close()
 logging.error("still open")
-import nixl_cu12
+import nixl_cu13
 """
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert (result.stdout, (tmp_path / "log").read_text()) == ("", "still open\n")

@@ -17,7 +17,7 @@ from kvferry.workers.vllm.metadata import Chunk, Load, LoadHold, Prefix, Prompt,
 from tests.support.daemons import FINGERPRINT, LocalDaemon, directory_server
 from tests.workers.vllm.handoff.device_ranks import CACHE, DeviceRank
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nixl_cu13"), reason="nixl-cu13 is not installed")]
 
 SOURCE = [3, 9, 4, 5]
 TARGET = [20, 11, 12, 7]
