@@ -636,7 +636,7 @@ def test_value_replaced_with_another_block_size_stays_gone_after_the_log_overflo
             sidecar.stop()
             sidecar.start()
 
-    with open_store(2 * BLOCK) as client:
+    with open_store(2 * BLOCK) as client:  # Both sizes are then known, so the later change adds no record of files.
         client.put_value("other", OLD)
     with open_store(block_bytes) as client:
         client.put_values(["replaced", "deleted"], [b"old", b"old"])
@@ -645,11 +645,13 @@ def test_value_replaced_with_another_block_size_stays_gone_after_the_log_overflo
         client.put_value("replaced", NEW)
         client.delete_value("deleted")
     with open_store(block_bytes) as client:
-        for number in range(5):
-            keys = [f"{number}-{index}" for index in range(4)]
-            client.put_values(keys, [b"filler"] * 4)
+        order = sidecar.node.order
+        for number in range(9):
+            keys = [f"{number}-{index}" for index in range(2)]
+            client.put_values(keys, [b"filler"] * 2)
             client.delete_values(keys)
-            time.sleep(0.15)  # The sweep of the disk keeps up, so the overflow itself casts no doubt.
+            # The sweep of the disk keeps up, so the overflow itself casts no doubt.
+            wait_until(lambda: max(gaps.applied for gaps in order.disk_gaps.values()) > order.last_recorded)
         assert client.get_values(["replaced", "deleted"]) == [None, None]
 
 
