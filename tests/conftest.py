@@ -6,11 +6,13 @@ import logging
 import os
 import re
 import sys
+from importlib.util import find_spec
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from kvferry.common import supervisor
+from kvferry.common.hub_timeout import limit_hub_timeout
 from tests.support.supervision import raising_loop_errors
 from tests.transfer import devices
 
@@ -38,6 +40,8 @@ def pytest_addoption(parser):
 @pytest.hookimpl(tryfirst=True)  # before pytest-randomly draws a seed
 def pytest_configure(config):
     devices.FAR_HOST = config.getoption("--far-host")
+    if find_spec("huggingface_hub"):  # Some tests download models themselves.
+        limit_hub_timeout()
     if config.getoption("--router-tls"):
         from tests.fakes import https  # Other suites run without the router's dependencies.
 
@@ -79,6 +83,12 @@ def pytest_runtest_protocol():
     finally:
         gc.collect()
         gc.freeze()
+
+
+def pytest_unconfigure(config):
+    """Let Python free Triton's objects at exit, or it would list them as leaks after the summary."""
+    if "triton" in sys.modules and not hasattr(config, "workerinput"):
+        gc.unfreeze()
 
 
 def pytest_collection_finish():
