@@ -9,7 +9,6 @@ import math
 import random
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field, replace
-from os.path import commonprefix
 from types import SimpleNamespace
 
 import pytest
@@ -23,6 +22,7 @@ from kvferry.router.payloads import bodies
 from kvferry.router.request.outputs import OutputProgress
 from kvferry.router.request.position import Position
 from kvferry.router.request.stats import RequestStats
+from tests.support.prefixes import count_common
 
 needs_core = pytest.mark.skipif(not MissLedger.is_enabled, reason="the native core is not in use")
 
@@ -261,7 +261,7 @@ class World:
         tokens, before = (each.render(has_tools_first=self._has_tools_first) if each else [] for each in (chat, earlier))
         new = () if earlier is None else chat.turns[-2:] if planted != "no_state" else chat.turns
         num_old = len(tokens) - sum(len(f"{text} {why * (role != 'user')}".split()) + 2 for role, text, why in new) if new else 0
-        num_shared = len(commonprefix([tokens, before])) // self.block_tokens * self.block_tokens  # noqa: RUF071
+        num_shared = count_common(tokens, before) // self.block_tokens * self.block_tokens
         expected = Counter()
         if planted in (*EDITS, "reasoning_dropped", "options_changed"):
             expected["no_state" if planted in EDITS else planted] = max(0, num_shared - num_cached)

@@ -9,7 +9,6 @@ import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from os.path import commonprefix
 from typing import Any
 
 import httpx
@@ -23,6 +22,7 @@ from kvferry.proto.codec import api, rpc
 from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.support.daemons import ROOT
+from tests.support.prefixes import count_common
 from tests.support.preloading import preload_router
 
 REQUEST: dict[str, Any] = {"model": "m", "prompt": "the fox", "max_tokens": 9, "min_tokens": 2}
@@ -224,7 +224,7 @@ class FakeVllm:
         params = (body.get("kv_transfer_params") or {}) if self.keeps_kv else {}
         prompt = body.get("prompt", body.get("messages", body.get("input")))
         earlier = [text for salt, text in self._cache if salt == body.get("cache_salt")]
-        common = max((len(commonprefix([text, str(prompt)])) for text in earlier), default=0)  # noqa: RUF071
+        common = max((count_common(text, str(prompt)) for text in earlier), default=0)
         cached = params.get("remote_prefill_cached_tokens", common - common % self.block_size)  # A character is a token.
         self._cache.append((body.get("cache_salt"), str(prompt)))
         if params.get("do_remote_prefill") and not self.loses and not params.get("unreachable"):

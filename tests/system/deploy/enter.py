@@ -5,6 +5,7 @@ import json
 import os
 import resource
 import sys
+import warnings  # noqa: F401 - os.execvpe imports it, by which time the root has changed.
 from pathlib import Path
 
 _libc = ctypes.CDLL(None, use_errno=True)

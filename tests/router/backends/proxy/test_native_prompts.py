@@ -5,7 +5,6 @@ import os
 import random
 from array import array
 from itertools import takewhile
-from os.path import commonprefix
 
 import pytest
 
@@ -13,6 +12,7 @@ from kvferry.router.misses.memory import PromptMemory, Variant
 from kvferry.router.misses.prompts import split
 from kvferry.router.payloads import bodies
 from tests.fakes.miss_world import needs_core
+from tests.support.prefixes import count_common
 
 pytestmark = needs_core
 SEEDS = range(int(os.environ.get("KVFERRY_TEST_MISS_SEEDS", "12")))
@@ -70,7 +70,7 @@ def test_native_message_splitting_and_prefix_matching_agree_with_parsed_json(see
 
         tenant, other = rng.sample(sorted(history), 2)
         match = memory.add(tenant, prompt, Variant("base", "", ()), str(number))
-        shared = [(len(commonprefix([parts, each])), at, len(each)) for at, each in history[tenant]]  # noqa: RUF071
+        shared = [(count_common(parts, each), at, len(each)) for at, each in history[tenant]]
         depth, base, base_length = max(shared, default=(0, None, 0))
         assert (match.num_parts, match.extends) == (depth, base_length == depth > 2)
         if match.extends:
