@@ -40,5 +40,5 @@ $(ARM)/%.o: %.cpp $(ARM_HEADERS) $(ARM)/python
 $(ARM)/nanobind.o: $(ARM)/python
 	@$(ARM_CXX) -O2 $(ARM_PYTHON_FLAGS) -c $(NANOBIND)/src/nb_combined.cpp -o $@
 
-$(ARM)/python: tests/native/aarch64/prepare constraints.txt | $(READY)
-	tests/native/aarch64/prepare $(BIN)/python
+$(ARM)/python: tests/native/aarch64/prepare constraints.txt | $(READY) $(ENGINE_READY)
+	tests/native/aarch64/prepare $(ENGINE_VENV)/bin/python

@@ -25,4 +25,5 @@ $(ENGINE_PACKAGES): $(ENGINE_READY) constraints.txt pyproject.toml | $(ENGINE_CO
 	$(call pip-install,$(ENGINE_VENV)) --constraint $@.constraints --requirement $@.txt
 	@site=$(call site-packages,$(ENGINE_VENV)); rm -rf "$${site:?}"/kvferry-*.dist-info; \
 	cp -r "$(call site-packages,$(VENV))"/kvferry-*.dist-info "$$site"
+	@echo '$(CURDIR)' >"$(call site-packages,$(ENGINE_VENV))/kvferry.pth"
 	@touch $@

@@ -6,6 +6,12 @@ PACKAGES.test-rdma-vllm := $(PACKAGES.test-rdma) $(PACKAGES.setup-vllm)
 test-rdma: export KVFERRY_RDMA_GUESTS = $(JOBS)
 test-rdma test-slow test-ci: $(PYVERBS)
 
+# One extended test runs a model. .venv may have a CUDA build of torch, which needs more mappings than a User-Mode Linux guest gets.
+ifeq ($(findstring not extended,$(ARGS)),)
+test-rdma: export KVFERRY_ENGINE_PYTHON = $(abspath $(ENGINE_VENV))/bin/python
+test-rdma: $(ENGINE_PACKAGES)
+endif
+
 # Debian's python3-pyverbs is for its own Python.
 $(PYVERBS): $(VENV)/pyvenv.cfg | $(BUILD_TOOLS) system-packages
 	scripts/install-pyverbs $(BIN)/python

@@ -16,6 +16,7 @@ GUEST_VARIABLES = ("MALLOC_MMAP_MAX_=0", "MALLOC_TRIM_THRESHOLD_=1073741824", "M
 GUEST_VARIABLES += ("LOGNAME=vm",)
 # Each test has its own timeout in the guest, and prints a line. This limit is for a kernel that hangs.
 MAX_SILENT_SECONDS = 1500
+_INHERITED_VARIABLES = ("KVFERRY_VLLM_PYTHON", "KVFERRY_ENGINE_PYTHON", "KVFERRY_TEST_RELEASE")
 _GUEST_MIB = 6000
 _MAX_GUESTS = 4
 _POLL_SECONDS = 0.1
@@ -53,7 +54,7 @@ def _build_command(launcher, tests):
     return [
         *(launcher, "--net=netns", f"--timeout={max_seconds}", f"--mem={_GUEST_MIB}", f"--env=PYTHONPATH={ROOT}"),
         *(f"--env={variable}" for variable in GUEST_VARIABLES),
-        *(f"--env={name}={os.environ.get(name, '')}" for name in ("KVFERRY_VLLM_PYTHON", "KVFERRY_TEST_RELEASE")),
+        *(f"--env={name}={os.environ.get(name, '')}" for name in _INHERITED_VARIABLES),
         *("--env=KVFERRY_REQUIRE_CORE=1", "--env=KVFERRY_RDMA_VM=", "--"),
         *(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--color=no", "--verbose", "--durations=10", *tests),
     ]

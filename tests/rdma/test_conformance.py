@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -37,5 +38,6 @@ def test_rdma_passes_the_transport_suite_over_ipv6(hosts: tuple[Host, Host]) -> 
 @pytest.mark.timeout(900)
 def test_disaggregated_serving_over_rdma_generates_the_same_tokens_as_a_single_model() -> None:
     """Router, daemons and workers with a real model. Its device is that of this network namespace, by loopback."""
-    suite = [sys.executable, *SUITE, "tests/system/e2e/test_split_equals_undivided.py"]
+    python = os.environ.get("KVFERRY_ENGINE_PYTHON") or sys.executable
+    suite = [python, *SUITE, "tests/system/e2e/test_split_equals_undivided.py"]
     passes(subprocess.Popen(suite, stdout=subprocess.PIPE, text=True))
