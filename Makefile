@@ -23,7 +23,7 @@ MINUTES ?= 10
 # The newest vLLM with a wheel for CPUs. It is the fastest, so it serves the targets that test something other than the connector.
 CPU_VLLM := 0.32.0
 # Any release from 0.31.0 on, or `latest`.
-VLLM := $(if $(filter test-controllers test-deploy test-loadgen bench-gpu chaos,$(MAKECMDGOALS)),$(CPU_VLLM),0.36.0)
+VLLM := $(if $(filter test-controllers test-deploy test-loadgen chaos,$(MAKECMDGOALS)),$(CPU_VLLM),0.36.0)
 ifeq ($(VLLM),latest)
 override VLLM := $(or $(shell python3 -m pip index versions vllm 2>/dev/null | sed -n 's/^vllm (\(.*\))$$/\1/p'),\
 	$(error pip cannot find the newest vLLM; name a release instead, such as VLLM=0.36.0))

@@ -4,7 +4,7 @@ CUDA_VENV := .venv-cuda
 CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
 CUDA_PYTEST := LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed
 
-.PHONY: test-cuda test-cuda-sglang test-gpu require-gpus bench-gpu bench-steps bench-drain bench-pause bench-audit bench-audit-steps bench-descriptors
+.PHONY: test-cuda test-cuda-sglang test-gpu require-gpu bench-gpu bench-steps bench-drain bench-pause bench-audit bench-audit-steps bench-descriptors
 
 test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and vLLM, over a stand-in driver; needs no GPU
 	$(CUDA_PYTEST) tests/system/cuda $(ARGS)
@@ -14,27 +14,16 @@ test-cuda-sglang: setup-sglang $(CUDA_STANDIN) ## run SGLang's hand-offs, moves 
 	PYTHONPATH="$(call site-packages,$(CUDA_VENV)):$(call site-packages,$(SGLANG_VENV))" KVFERRY_TEST_CUDA_SGLANG=1 \
 		$(CUDA_PYTEST) tests/system/cuda/with_sglang $(ARGS)
 
-test-gpu: require-gpus ## run real-engine tests on two NVIDIA GPUs, with vLLM's synchronization check; has not run yet
-	$(MAKE) setup .venv-gpu-vllm/.ready .venv-gpu-sglang/.ready
-	.venv-gpu-vllm/bin/kvferry doctor --gpu
-	KVFERRY_TEST_GPU=1 KVFERRY_VLLM_PYTHON='$(CURDIR)/.venv-gpu-vllm/bin/python' $(PYTEST) tests/vllm/handoff/test_gpu_path.py $(ARGS)
-	KVFERRY_TEST_GPU=1 KVFERRY_SGLANG_PYTHON='$(CURDIR)/.venv-gpu-sglang/bin/python' tests/sglang/run \
-		$(PYTEST) --timeout=900 -m sglang_ci \
-		$(addprefix tests/sglang/,handoff/test_pair.py router/test_load.py router/test_routes.py) $(ARGS)
+# These two install nothing. They use the environment that has vLLM and kvferry.
+test-gpu: require-gpu ## test real vLLM on one NVIDIA GPU, in the active environment
+	python3 -m pytest tests/vllm/gpu $(ARGS)
 
-require-gpus:
-	@found=$$(nvidia-smi --list-gpus 2>/dev/null | grep -c '^GPU' || true); [ "$$found" -ge 2 ] || \
-		{ echo "make test-gpu needs 2 NVIDIA GPUs, but nvidia-smi lists $$found. make test-cuda needs none." >&2; exit 1; }
+bench-gpu: require-gpu ## compare kvferry with vLLM's offloading and NIXL on one NVIDIA GPU, in the active environment
+	python3 -m tests.vllm.gpu.bench $(ARGS)
 
-GPU_ENGINE.vllm = vllm==$(VLLM)
-GPU_ENGINE.sglang = sglang==$(SGLANG)
-.venv-gpu-%/.ready: $(ENGINE_READY)
-	$(create-engine-venv)
-	$(call pip-install,$(@D)) $(GPU_ENGINE.$*) --editable .
-	@touch $@
-
-bench-gpu: setup-vllm ## measure the connector's time on vLLM's engine thread, on an emulated GPU
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench.bench_device $(ARGS)
+require-gpu:
+	@python3 -c 'import sys, torch, vllm; sys.exit(not torch.cuda.is_available())' || \
+		{ echo 'This needs an NVIDIA GPU, and an active environment with vLLM and kvferry. make test-cuda needs neither.' >&2; exit 1; }
 
 bench-descriptors: setup ## count the DMA descriptors of a store copy and of a staging copy; needs no GPU
 	$(BIN)/python -m tests.workers.vllm.store.bench_descriptors $(ARGS)

@@ -164,6 +164,9 @@ class PinnedRange:
         budget = self._device.page_tables
         began = time.monotonic()
         errors = list[str]()
+        owner = "store" if store else "staging pool"
+        if is_chunked:
+            log.info("pinning the %s's %d bytes of host memory", owner, memory.nbytes)
         for number in _order_by_block(self._edges, store.pages if store else ()):
             chunk = memory[self._edges[number] - self._start : self._edges[number + 1] - self._start]
             if len(errors) == _MAX_FAILURES or not self._wait_for(partial(_is_backed, store, chunk)):
@@ -187,7 +190,7 @@ class PinnedRange:
             log.warning("device copies will be slower, because %d bytes cannot be pinned: %s", num_unpinned, errors[0])
             self._report(f"the driver refuses a part of the sidecar's memory: {errors[0]}", is_expected=False)
         elif self._is_complete and is_chunked:
-            log.info("pinned %d bytes of host memory in %.1f s", memory.nbytes, time.monotonic() - began)
+            log.info("pinned the %s's %d bytes of host memory in %.1f s", owner, memory.nbytes, time.monotonic() - began)
 
     def _pin_chunk(self, number: int, chunk: Bytes) -> None:
         self._device.pin(chunk)

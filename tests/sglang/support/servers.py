@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 
 from tests.fakes import verify
-from tests.support import healthy_fleets, real_gpus
+from tests.support import healthy_fleets
 from tests.support.preloading import Preloaded, preload_router, preload_sidecar
 
 PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
@@ -179,13 +179,10 @@ class Servers(contextlib.ExitStack):
             command.append(f"--dist-init-addr=127.0.0.1:{min(islice(ports, 16))}")
             if healthy_fleets.IS_ON:  # An idle rank would hold up the others for a second, which verify rightly reports as slow.
                 command.remove("--sleep-on-idle")
-        if real_gpus.IS_ON:
-            command.remove("--device=cpu")
-            environment |= real_gpus.SGLANG_ENVIRONMENT
-        if spawns or real_gpus.IS_ON:
+        if spawns:
             command[:3] = PYTHON, "-m", "sglang.launch_server"
             environment["OMP_NUM_THREADS"] = "2"  # With one thread, cpu_patches makes SGLang fork.
-        if overlaps or real_gpus.IS_ON:
+        if overlaps:
             command.remove("--disable-overlap-schedule")
         if (size := tp_size * pp_size) > 1:
             environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(size))

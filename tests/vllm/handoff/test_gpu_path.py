@@ -11,7 +11,6 @@ from unittest.mock import patch
 import pytest
 import pytest_asyncio
 
-from tests.support import real_gpus
 from tests.support.tiny_models import tiny_llama
 from tests.vllm.support.checks.first_tokens import check_first_tokens
 from tests.vllm.support.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
@@ -35,7 +34,7 @@ async def pair(tmp_path_factory):
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(folder, stack)
         flags = "--attention-backend=CUSTOM" * IS_OFFICIAL
-        deployment.connector = {} if real_gpus.IS_ON else AS_ON_GPU
+        deployment.connector = AS_ON_GPU
         model = tiny_llama(folder / "model", head_dim=32)
         prefill = await deployment.start("prefill", model, f"{flags} -tp 2")
         with patch.dict(os.environ, VLLM_KV_CACHE_LAYOUT="HND"):
@@ -48,8 +47,6 @@ async def pair(tmp_path_factory):
 @pytest.mark.healthy_fleet
 async def test_tokens_are_equal_across_tensor_parallel_sizes(pair):
     await check_both_directions(*pair)
-    if real_gpus.IS_ON:  # The rest checks the emulated device.
-        return
     assert ("Using BLHNC KV cache layout" in pair[-2].log.read_text()) == IS_OFFICIAL
     log = pair[-1].log.read_text()
     if "Extended KV cache" in log:

@@ -7,7 +7,7 @@ import string
 import httpx
 
 from tests.fakes.vllm import free_port, router_process
-from tests.support import healthy_fleets, real_gpus
+from tests.support import healthy_fleets
 from tests.support.daemons import Daemon, eventually
 from tests.vllm.support.engines import POOL_BYTES
 from tests.vllm.support.fleet import Server, expected_tokens, make_prompts
@@ -79,8 +79,7 @@ class Deployment:
 
     async def _serve(self, sidecar, log, model, flags, port, python):
         stack = self._running[log] = await self.stack.enter_async_context(contextlib.AsyncExitStack())
-        for_cpus = [] if real_gpus.IS_ON else ["--worker-extension-cls=tests.vllm.support.plugins.parallel_extension.Extension"]
-        flags = (*for_cpus, *flags.split())
+        flags = ("--worker-extension-cls=tests.vllm.support.plugins.parallel_extension.Extension", *flags.split())
         transfer = minimal_config(sidecar) | self.connector
         transfer["kv_connector_extra_config"] |= self.settings
         url = await stack.enter_async_context(serving(model, log, transfer, *flags, port=port, python=python))

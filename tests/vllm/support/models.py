@@ -28,9 +28,10 @@ MAMBA = '--hf-overrides={"mamba_chunk_size":2048}'
 CACHING_MAMBA = f"{MAMBA} --block-size=64 --max-num-batched-tokens=64"
 
 
-def tiny_moe(directory):
-    """Write a Qwen3-MoE with 4 experts."""
-    config = Qwen3MoeConfig(**_BASE, num_experts=4, num_experts_per_tok=2, moe_intermediate_size=64)
+def tiny_moe(directory, **overrides):
+    """Write a Qwen3-MoE with 4 experts. ``overrides`` are fields of Qwen3MoeConfig."""
+    experts = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+    config = Qwen3MoeConfig(**_BASE | experts | overrides)
     return _save(directory, 0, Qwen3MoeForCausalLM, config)
 
 

@@ -12,7 +12,6 @@ import httpx
 
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
-from tests.support import real_gpus
 from tests.vllm.support.engines import ENVIRONMENT, START_SECONDS, preload_vllm
 from tests.vllm.support.installed import PYTHON
 
@@ -64,10 +63,6 @@ async def serving(
     flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
     environment.update(variables)
-    if real_gpus.IS_ON:
-        environment |= real_gpus.VLLM_ENVIRONMENT
-        flags += real_gpus.VLLM_FLAGS
-        forks = False
     if _SEVERAL_SERVERS.search(" ".join(flags)):  # vLLM refuses to start with both.
         environment["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "0"
     python, module = (preload_vllm(python), module) if forks else (python, "vllm.entrypoints.cli.main")

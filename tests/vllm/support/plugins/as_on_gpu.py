@@ -46,7 +46,8 @@ class ConnectorAsOnGpu(KvferryConnector):
         super().register_kv_caches(kv_caches)
 
     def open_device(self, _):
-        return CheckedDevice(self._allocations)
+        # A device that tracks the cache's writes would take those of NIXL for the engine's, and hide them from its copies.
+        return CheckedDevice(() if self._setup.settings.is_direct else self._allocations)
 
     def bind_gpu_block_pool(self, gpu_block_pool):
         CheckedDevice.pool = gpu_block_pool
