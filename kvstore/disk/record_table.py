@@ -115,8 +115,13 @@ class RecordTable(Sequence[Record | None]):
         return older
 
     def list_used(self, start: int, count: int | None = None) -> Slots:
-        """Return the numbers of the occupied disk slots in [start, start + count). ``count`` defaults to CHUNK_SLOTS."""
-        return np.flatnonzero(self._is_used[start : start + (count or CHUNK_SLOTS)]) + start
+        """Return the numbers of the occupied disk slots in [start, start + count). ``count`` defaults to CHUNK_SLOTS.
+
+        Another thread may add and remove records meanwhile. Every slot that is occupied throughout is listed.
+        """
+        # np.flatnonzero counts first and collects afterwards, so its input must not change.
+        is_used = self._is_used[start : start + (count or CHUNK_SLOTS)].copy()
+        return np.flatnonzero(is_used) + start
 
     def list_chunks(self) -> range:
         """Split the disk slots into chunks of CHUNK_SLOTS for batch processing, and return the first slot of each."""

@@ -1,11 +1,14 @@
 """Removing disk records in bulk leaves the same index as removing them one by one."""
 
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import numpy as np
 import pytest
 
 from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.record_table import RecordTable
+from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.pool.journal import Stored
 
 NUM_SLOTS = 120
@@ -41,3 +44,19 @@ def test_bulk_and_single_removals_leave_equal_indexes_that_evict_alike(seed):
         assert bulk.journal.since(position) == single.journal.since(position)
         for index in indexes:
             index.unlock(doomed[0].slot)
+
+
+def test_sweep_on_a_thread_lists_every_record_that_stays_while_others_come_and_go():
+    table = RecordTable(1 << 20)
+    changing, staying = (Record.unpack(slot, bytes([1 + slot % 2]) * 64, 0) for slot in (0, len(table) - 1))
+    table.add(staying)
+
+    def sweep():
+        return [table.list_used(0, len(table)).tolist() for _ in range(40)]
+
+    with ThreadPoolExecutor(1) as thread:
+        listings = thread.submit(sweep)
+        while not listings.done():
+            table.add(changing)
+            table.remove(changing)
+    assert all(slots in ([staying.slot], [changing.slot, staying.slot]) for slots in listings.result())
