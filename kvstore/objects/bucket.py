@@ -92,7 +92,8 @@ class Bucket:
     """
 
     def __init__(self, url: str, clock: Clock) -> None:
-        """Create the client without connecting. Raises ConfigError if the URL or a credential is malformed."""
+        """Create the client without connecting. Raises ConfigError for a malformed URL or credential, or an old obstore."""
+        _require_current_obstore()
         self._url = redact(url)
         self._clock = clock
         self._cooldowns = {operation: Cooldown(Random()) for operation in BucketOperation}
@@ -391,6 +392,17 @@ def is_transient(error: KvferryError) -> bool:
 def name_probe() -> str:
     """Return a new name for a test object."""
     return f"probe-{secrets.token_hex(8)}"
+
+
+def _require_current_obstore() -> None:
+    """Refuse an obstore that came with an engine's environment instead of the ``object`` extra, if it is too old."""
+    installed = tuple(map(int, re.findall("[0-9]+", obstore.__version__)))
+    if installed < (0, 12, 1):
+        raise ConfigError(
+            f"--object-url needs obstore 0.12.1 or newer, not {obstore.__version__}",
+            why="some earlier releases do not report an object's version, so an erase would overlook a bucket's versioning",
+            hint="Upgrade it: pip install 'kvferry[object]'.",
+        )
 
 
 def _describe(meta: ObjectMeta) -> ObjectInfo:
