@@ -8,6 +8,7 @@ from functools import partial
 from random import Random
 from types import SimpleNamespace
 
+import obstore
 from obstore.exceptions import GenericError, PermissionDeniedError
 
 from tests.sim.store.plan import EPOCH_SECONDS
@@ -46,6 +47,8 @@ class ObjectStore:
         versions: The content of each noncurrent version, by name and ID.
         faults: Those of FAULTS that are in effect.
     """
+
+    __version__ = obstore.__version__
 
     def __init__(self, loop, random, seed):
         self.objects = {}
