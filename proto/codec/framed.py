@@ -46,6 +46,7 @@ from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.shared import read_error, write_error
 from kvferry.proto.codec.spans import continue_trace
 from kvferry.transfer.exchange.loop import ChannelLoop
+from kvferry.transfer.protocol.sockets import limit_sends
 
 __all__ = ["RANK_SOCKET", "FramedChannel", "has_tag", "serve_framed"]
 
@@ -307,9 +308,10 @@ class BlockingChannel:
         self._unread = b""
 
     @staticmethod
-    def connect(socket_dir: Path, peer: str) -> BlockingChannel:
+    def connect(socket_dir: Path, peer: str, seconds: float) -> BlockingChannel:
+        """Connect to a pool, and wait for up to ``seconds`` if its listen backlog is full."""
         try:
-            return BlockingChannel(_open_socket(socket_dir / _SOCKET_NAME), peer)
+            return BlockingChannel(_open_socket(socket_dir / _SOCKET_NAME, seconds), peer)
         except OSError as error:
             raise PeerUnavailableError(f"cannot connect to the pool at {socket_dir}", why=str(error)) from error
 
@@ -539,7 +541,8 @@ async def serve_framed(
     by_name = {method.method: handler for method, handler in handlers}
     path = socket_dir / name
     connections: set[_Served] = set()
-    server = await asyncio.get_running_loop().create_unix_server(lambda: _Served(by_name, connections), path)
+    loop = asyncio.get_running_loop()
+    server = await loop.create_unix_server(lambda: _Served(by_name, connections), path, backlog=socket.SOMAXCONN)
     inode = path.stat().st_ino
     try:
         yield lambda: [task for connection in connections for task in connection.tasks]
@@ -552,12 +555,11 @@ async def serve_framed(
             connection.transport.abort()
 
 
-def _open_socket(path: Path) -> socket.socket:
+def _open_socket(path: Path, seconds: float) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.setblocking(False)  # A frozen sidecar whose backlog is full would otherwise block the caller.
+        limit_sends(connection, seconds)  # The send timeout also applies to connect().
         connection.connect(str(path))
-        connection.setblocking(True)
     except OSError:
         connection.close()
         raise

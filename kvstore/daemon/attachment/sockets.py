@@ -135,7 +135,7 @@ class _Listener:
         self._name = path.name
         self._socket = socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK)
         self._socket.bind(str(path))
-        self._socket.listen()
+        self._socket.listen(socket.SOMAXCONN)
 
     def close(self) -> None:
         self._socket.close()

@@ -413,7 +413,7 @@ class Machine:
         theirs.other = ours
         return channel
 
-    def _open_blocking(self, path):
+    def _open_blocking(self, path, _seconds=None):
         process, serve = self._listeners[str(path.parent)]
         if process.life is Life.DEAD:
             raise ConnectionRefusedError

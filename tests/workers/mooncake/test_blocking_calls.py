@@ -1,7 +1,9 @@
 """Mooncake's calls reach a real sidecar from the caller's own thread."""
 
 import asyncio
+import socket
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,6 +16,7 @@ from kvferry.kvstore.pool import allocator
 from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.proto.codec import framed
 from kvferry.proto.codec.framed import BlockingChannel
+from kvferry.workers.client.sidecar.jobs import Jobs
 from kvferry.workers.client.store import blocking_calls, values
 from kvferry.workers.mooncake import client
 from tests.workers.client.store.values import make
@@ -136,3 +139,24 @@ def test_arena_stays_mapped_until_a_running_copy_has_ended(open_mooncake, start_
         assert reading.result() in (b"value", b"")
         ended.result()
     wait_until(lambda: arena.fd < 0)
+
+
+@pytest.mark.parametrize("backlog", [None, 4], ids=["default backlog", "small somaxconn"])
+def test_first_calls_of_many_threads_wait_for_a_stalled_sidecar(open_mooncake, start_sidecar, monkeypatch, backlog):
+    if backlog:
+        monkeypatch.setattr(socket, "SOMAXCONN", backlog)
+    store = open_mooncake(start_sidecar(store_bytes="4MiB"))
+    assert store.put("stored", b"value") == 0
+    is_stalled = threading.Event()
+    all_started = threading.Barrier(256, lambda: (Jobs(1).loop.call_soon_threadsafe(stall), is_stalled.wait()))
+
+    def stall():
+        is_stalled.set()
+        time.sleep(0.3)
+
+    def call(number):
+        all_started.wait()
+        return store.put(str(number), b"new") if number % 2 else store.get("stored")
+
+    with ThreadPoolExecutor(256) as threads:
+        assert Counter(threads.map(call, range(256))) == {0: 128, b"value": 128}

@@ -35,12 +35,15 @@ class ThreadChannels:
         self.owners = cast("Iterator[OwnerId]", map(owner_format.format, count(1)))
         """New IDs under which to hold blocks. The attachment's membership keeps them apart from other clients' IDs."""
 
-    def take(self) -> BlockingChannel:
-        """Return a channel for the calling thread alone. Raises KvferryError if the session or the client has ended."""
+    def take(self, seconds: float) -> BlockingChannel:
+        """Return a channel for the calling thread alone. A new one may wait for ``seconds`` to connect.
+
+        Raises KvferryError if that fails, or if the session or the client has ended.
+        """
         try:
             channel = self._idle.pop()
         except IndexError:
-            channel = BlockingChannel.connect(self._socket_dir, self.attachment.daemon)
+            channel = BlockingChannel.connect(self._socket_dir, self.attachment.daemon, seconds)
         # This needs no lock, because the checks follow the entry: either they fail, or close() sees the channel.
         self._busy.add(channel)
         try:

@@ -56,7 +56,7 @@ class BlockingCalls:
         self._channel: BlockingChannel
 
     def __enter__(self) -> Self:
-        self._channel = self._channels.take()
+        self._channel = self._channels.take(min(self._timeout, VALUE_CALL_SECONDS))
         return self
 
     def __exit__(self, *_: object) -> None:
