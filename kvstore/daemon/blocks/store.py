@@ -21,6 +21,7 @@ from kvferry.common import logs
 from kvferry.control import Acquired, OpenGrant, Receive
 from kvferry.errors import (
     CancelledByCallerError,
+    ContextLengthError,
     DeadlineExceededError,
     InternalError,
     KvferryError,
@@ -163,6 +164,22 @@ class Store:
     def num_usable(self) -> int:
         """The number of blocks that have memory."""
         return self._pool.num_usable
+
+    def require_fitting(self, owner: OwnerId, num_blocks: int) -> None:
+        """Raise an error unless the store has at least ``num_blocks`` blocks with memory, whatever they hold.
+
+        Raises:
+            OutOfBlocksError: The store is still growing, so the caller should retry.
+            ContextLengthError: It has stopped growing.
+        """
+        if num_blocks <= self.num_usable:
+            return
+        self._require_grown(owner, (), num_blocks)
+        raise ContextLengthError(
+            f"cannot store {num_blocks} blocks at once",
+            why=f"the store has memory for only {self.num_usable}",
+            hint="Split the data, or give the sidecar the memory that `kvferry status` says it lacks.",
+        )
 
     # The following methods manage the blocks that the worker holds.
 

@@ -34,7 +34,7 @@ from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.value_batches import CommitValues, HeldValues, ReserveValues, plan_reservation
-from kvferry.kvstore.value_heads import is_head, read_chains
+from kvferry.kvstore.value_heads import count_blocks, is_head, read_chains
 from kvferry.types import BlockId, OwnerId, Role, request_of
 
 if TYPE_CHECKING:
@@ -199,6 +199,8 @@ class Writes:
 
     def _plan(self, request: ReserveValues) -> tuple[tuple[int, ...], int]:
         store = self.members.require_store(request.owner)
+        # This comes before any value is reported to exist, because the client then deletes it to make way for the new one.
+        store.require_fitting(request.owner, count_blocks(max(request.sizes, default=0), store.block_bytes))
         room = count_room(store, request.namespace) if len(request.heads) > 1 else 1
         return plan_reservation(request.sizes, self.gate.probe(request.heads), room, store.block_bytes)
 

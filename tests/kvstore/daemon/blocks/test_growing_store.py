@@ -15,7 +15,7 @@ import pytest
 
 from kvferry import Client
 from kvferry.control import ListPrompts, PinPrompt
-from kvferry.errors import ConfigError, DeadlineExceededError, MemoryUnavailableError, PeerUnavailableError
+from kvferry.errors import ConfigError, ContextLengthError, DeadlineExceededError, MemoryUnavailableError, PeerUnavailableError
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.auto_sizes import size_store
 from kvferry.kvstore.daemon.pools import memory
@@ -91,6 +91,25 @@ def test_store_that_lacks_memory_warns_works_as_a_smaller_one_and_grows_when_mem
     host.total = 1 << 30
     wait_until(lambda: count_bytes(sidecar) == 12 * MIB)
     assert not list_warnings(sidecar)
+
+
+@pytest.mark.parametrize("stops_later", [False, True])
+def test_value_that_exceeds_a_stopped_store_is_refused_and_the_old_one_stays(host, start_sidecar, stops_later):
+    host.total = 4 * MIB
+    host.may_grow.clear()
+    sidecar = start_sidecar(store_bytes="12MiB")
+    with Client(None, sidecar.path, timeout=10) as client, ThreadPoolExecutor(1) as thread:
+        client.put_value("key", b"old")
+        if not stops_later:
+            host.may_grow.set()
+            wait_until(lambda: list_warnings(sidecar))
+        replacing = thread.submit(client.put_value, "key", bytes(5 * MIB))
+        store = sidecar.node.gate.gates[-1].state.store_or_none
+        wait_until(lambda: store.num_refusals or replacing.done())
+        host.may_grow.set()
+        with pytest.raises(ContextLengthError):
+            replacing.result()
+        assert client.get_value("key") == b"old"
 
 
 def test_mount_that_fills_up_during_a_step_is_a_warning(host, start_sidecar, connect, monkeypatch):
