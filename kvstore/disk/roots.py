@@ -1,4 +1,4 @@
-"""Erases a block's index record from a disk directory that is out of service because its drive has failed or lacks space."""
+"""Reads and erases index records in a disk directory that is out of service because its drive has failed or lacks space."""
 
 from __future__ import annotations
 
@@ -14,7 +14,17 @@ from kvferry.kvstore.disk.key_table import NONE, KeyTable
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_RECORD, RECORD_BYTES
 from kvferry.kvstore.disk.rows import KEY, Rows, has_parent
 
-__all__ = ["erase_root"]
+__all__ = ["erase_root", "is_blank"]
+
+
+def is_blank(directory: Path, description: bytes) -> bool:
+    """Return whether ``directory`` has no block of the model and layout in ``description``. Raises OSError."""
+    directory.stat()  # A directory that is missing may return with its blocks.
+    if (folder := find_format(directory, description)) is None:
+        return True
+    with (folder / "index").open("rb") as index:
+        os.fdatasync(index.fileno())  # A power failure could otherwise bring back deleted records.
+    return not any(len(slots) for slots, _ in scan_index(folder))
 
 
 def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[BlockKey]:

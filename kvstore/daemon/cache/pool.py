@@ -79,7 +79,7 @@ class CachePool(BasePool):
             super().status(),
             predicted_hit_ratios=store.ask(lambda pool, _: pool.predictor.predict()) if store else (),
             disk=self.disk.use() if self.disk else None,
-            disk_error=self.disk.describe_failure() if self.disk else "",
+            disk_error=self._describe_disk_failure(),
             objects=self.objects.use() if self.objects else None,
             reads=self.reads.counts(),
             replicas=self.reads.num_replicas,
@@ -88,6 +88,12 @@ class CachePool(BasePool):
             client_salts=self.links.client_salts,
             former_worker=None if self.state.session_or_none or self.state.is_engine_managed else self.state.last_worker,
         )
+
+    def _describe_disk_failure(self) -> str:
+        if self.disk is None:
+            return ""
+        storage = self.gate.order.storage
+        return self.disk.describe_failure() or (storage.describe_failure(self.disk.directories) if storage else "")
 
     def _count_prefix(self, keys: Sequence[BlockKey]) -> int:
         return self.state.last_generation.store.count_prefix(keys)

@@ -31,6 +31,7 @@ from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Ro
 from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LEASE_KEY, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
 from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.order.gaps import DiskGaps
+from kvferry.kvstore.order.spare import SpareSpace
 from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,9 @@ class _Copy:
     floors_version: int = 0
     summary: object = None
     urgent: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self.spare = SpareSpace(self.directory)
 
 
 class Storage:
@@ -150,18 +154,27 @@ class Storage:
             copy.is_ours = True
             copy.changed.set()
 
-    async def reopen(self, directories: Sequence[Path]) -> None:
+    async def reopen(self, directories: Sequence[Path], tier_bytes: int) -> None:
         """Load the deletion records from disk cache directories before they are used, so that deleted data is not served.
 
-        This sidecar's own deletion state is also saved to them again, in case a drive was replaced.
+        This sidecar's own deletion state is also saved to them again, in case a drive was replaced. The tier has
+        taken its ``tier_bytes`` in each, so space is now set aside for that state.
         """
         copies = [self._ensure_copy(directory) for directory in directories]
         for copy in copies:
+            copy.spare.tier_bytes = tier_bytes
             copy.error = ""
             copy.summary = None
             copy.urgent.set()
             copy.changed.set()
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
+
+    def describe_failure(self, directories: Iterable[Path]) -> str:
+        """Return why puts, deletes and erases cannot be recorded in one of a disk tier's ``directories``, or ""."""
+        for directory in directories:
+            if (copy := self._copies.get(directory)) is not None and copy.error:
+                return f"deletes and erases cannot be recorded in {directory} ({copy.error})"
+        return ""
 
     def hurry(self) -> None:
         """Start writing the latest records of puts, deletes and erases to disk now, instead of waiting to batch them."""
@@ -405,7 +418,12 @@ class Storage:
             log_id=order.log_id,
             followed=dict(order.followed.stamps),
         )
-        await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, [state.encode()], self._count_piece))
+
+        def write() -> None:
+            copy.spare.run(partial(files.replace_file, copy.directory / STATE_FILE, [state.encode()], self._count_piece))
+            copy.spare.top_up()
+
+        await in_own_thread(write)
         copy.summary = summary
         copy.floors_version = version
 
@@ -436,10 +454,10 @@ class Storage:
             return offset + sum(map(len, pieces))
 
         try:
-            copy.log_bytes = await in_own_thread(write)
+            copy.log_bytes = await in_own_thread(partial(copy.spare.run, write))
         except FileNotFoundError:  # The log file is gone because the drive was replaced, so write all of it again.
             offset = 0
-            copy.log_bytes = await in_own_thread(write)
+            copy.log_bytes = await in_own_thread(partial(copy.spare.run, write))
         copy.ends = ends
         copy.lease_end = lease_end
         order.lease.note_saved(lease_end)

@@ -220,7 +220,7 @@ class DiskTier:
 
         Return the number removed, or None if a disk directory is out of service and may therefore still have some.
         """
-        if self._is_disabled or self._drives.is_only_drive_hung or (self._is_stalled and self._blocks is not None):
+        if self._drives.is_only_drive_hung or (self._is_stalled and self._blocks is not None):
             return None
         return await self._remove(lambda blocks: blocks.delete(keys))
 
@@ -449,15 +449,21 @@ class DiskTier:
 
         Return the number of evicted blocks, or None if a disk directory was out of service and so may still hold some.
         """
-        is_complete = False
+        missed = set(self.directories)
 
         async def remove(blocks: DiskBlocks) -> int:
-            nonlocal is_complete
-            is_complete = self.is_whole
-            return await run(blocks)
+            in_service = self._files.directories if self.index() is not None and self._files is not None else ()
+            num_removed = await run(blocks)
+            missed.difference_update(in_service)
+            return num_removed
 
-        num_removed = await self._queue.submit(remove, is_exclusive=True)
-        return num_removed if is_complete else None
+        num_removed = 0 if self._is_disabled else await self._queue.submit(remove, is_exclusive=True)
+        if num_removed is None and not self._failure:
+            return None
+        for directory in self.directories:
+            if directory in missed and not (self._state.store_or_none and await self._get_roots().is_blank(directory)):
+                return None
+        return num_removed or 0
 
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
         """Run one stage of loading the disk index on a thread, and meanwhile serve the restores that the loaded part allows.
@@ -540,7 +546,7 @@ class DiskTier:
                 await in_own_thread(lambda: self._threads.is_quiet(None))
                 files, blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
                 if (storage := self._gate.order.storage) is not None:
-                    await storage.reopen(files.directories)
+                    await storage.reopen(files.directories, self._nbytes)
                 self._gate.update_disk_gaps(store)
                 await self._load(files, blocks)
             if store is self._state.store_or_none and blocks.state is IndexState.OPEN:

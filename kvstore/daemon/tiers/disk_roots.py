@@ -12,15 +12,18 @@ from collections.abc import Callable, Container, Mapping
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.waiting import ignore_outcome
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.disk.records import describe
-from kvferry.kvstore.disk.roots import erase_root
+from kvferry.kvstore.disk.roots import erase_root, is_blank
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 
 __all__ = ["DiskRoots"]
+
+_CHECK_SECONDS = 1.0
 
 
 class DiskRoots:
@@ -34,6 +37,8 @@ class DiskRoots:
         self.store = store
         self._drives = drives
         self._may_have: dict[Path, Callable[[BlockKey, int], bool]] = dict.fromkeys(drives, lambda _, __: True)
+        self._opened: set[Path] = set()
+        self._blank_checks: dict[Path, asyncio.Future[bool]] = {}
 
     def find_directories(self, key: BlockKey, min_stamp: int = 0) -> list[Path]:
         """Return the disk directories that may hold a copy of the block ``key``.
@@ -53,6 +58,20 @@ class DiskRoots:
             return directory in map(files.find_directory, blocks.list_slots(key, min_stamp))
 
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
+        self._opened.update(files.directories)
+
+    async def is_blank(self, directory: Path) -> bool:
+        """Return whether a directory is known to have no blocks although the tier could never open it, as on a small drive."""
+        if directory in self._opened:
+            return False
+        check = self._blank_checks.get(directory)
+        if check is None or (check.done() and check.exception()):
+            description = describe(self.store.stored_layout, self.store.fingerprint)
+            check = in_own_thread(partial(self._drives[directory].run, partial(is_blank, directory, description)))
+            check.add_done_callback(ignore_outcome)
+            self._blank_checks[directory] = check
+        await asyncio.wait([check], timeout=_CHECK_SECONDS)
+        return check.done() and not check.exception() and check.result() and directory not in self._opened
 
     def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[Container[BlockKey]]:
         """Start a thread that deletes the block ``key`` from a disk directory that is out of service.
