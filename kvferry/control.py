@@ -103,6 +103,7 @@ class DrainProgress:
         handed_over: Number of cached blocks migrated to ``successor`` so far.
         successor: The peer that takes the cached blocks. If there is none, ``why`` gives the reason.
         done: Whether the daemon is about to exit.
+        error: Set with ``done`` if no successor has taken over a hard pin.
     """
 
     holders: int
@@ -110,6 +111,7 @@ class DrainProgress:
     successor: NodeAddress | None
     why: str
     done: bool
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2486,6 +2486,7 @@ class DrainResponse(_message.Message):
     SUCCESSOR_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     holders: _builtins.int
     """Requests and hand-offs that still hold blocks."""
     handed_over: _builtins.int
@@ -2493,6 +2494,8 @@ class DrainResponse(_message.Message):
     why: _builtins.str
     """Why the migration stopped or could not start."""
     done: _builtins.bool
+    error: _builtins.str
+    """Set with done if no successor has taken over a hard pin."""
     @_builtins.property
     def successor(self) -> _types_pb2.NodeAddress:
         """The node that receives the cached blocks, if any."""
@@ -2505,10 +2508,11 @@ class DrainResponse(_message.Message):
         successor: _types_pb2.NodeAddress | None = ...,
         why: _builtins.str = ...,
         done: _builtins.bool = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["successor", b"successor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "handed_over", b"handed_over", "holders", b"holders", "successor", b"successor", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "error", b"error", "handed_over", b"handed_over", "holders", b"holders", "successor", b"successor", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,6 +27,12 @@ class BatchPins:
         self._earlier[last] = tuple(dict.fromkeys((*self._earlier.get(last, ()), *earlier)))
         return num_blocks
 
+    def list_prompts(self, pool: BlockPool) -> dict[BlockKey, tuple[BlockKey, ...]]:
+        """Return the earlier batches of each pinned prompt, by its last batch."""
+        known = {last: earlier for last, earlier in self._earlier.items() if last in pool.pinned}
+        covered = set(known).union(*known.values())
+        return known | dict.fromkeys(set(pool.pinned) - covered, ())
+
     def unpin(self, pool: BlockPool, last: BlockKey, earlier: Sequence[BlockKey]) -> tuple[int, list[BlockKey]]:
         """Unpin a prompt. Return the number of blocks, as ``pin_prompt`` counts them, and the batches that no prompt needs."""
         was_pinned = last in self._earlier

@@ -38,7 +38,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/LocateBlocks": (_ADMIN, _ROUTER),
     "DaemonService/MapBlocks": (_ADMIN, _ROUTER),
     "DaemonService/OpenGrant": (_ROUTER,),
-    "DaemonService/PinPrompt": (_ADMIN, _ROUTER),
+    "DaemonService/PinPrompt": (_ADMIN, _ROUTER, _SIDECAR),  # A draining sidecar passes its pins on.
     "DaemonService/Prefetch": (_ROUTER,),
     "DaemonService/ReadBlocks": (_SIDECAR,),
     "DaemonService/RevokeGrant": (_ROUTER,),

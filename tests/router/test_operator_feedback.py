@@ -132,7 +132,7 @@ async def test_evicting_a_hard_pinned_prefix_fails_and_changes_nothing(tmp_path,
         assert (await admin("EvictPrefix", prefix={"key": longer})).operation.summary == "1 block evicted on a"
 
 
-async def test_evicting_or_migrating_a_prefix_fails_if_a_pinned_copy_cannot_be_removed(tmp_path):
+async def test_evicting_a_prefix_fails_if_a_pinned_copy_cannot_be_removed(tmp_path):
     async with admin_api(tmp_path) as admin:
         for name in "ab":
             await admin.add_instance(name)
@@ -140,7 +140,6 @@ async def test_evicting_or_migrating_a_prefix_fails_if_a_pinned_copy_cannot_be_r
         await admin("PinPrefix", prefix=QUERY, instance="a", hard=True)
         operation = (await admin("EvictPrefix", prefix=QUERY)).operation
         assert (operation.state, [each.instance for each in operation.results if each.error]) == ("failed", ["a"])
-        assert await admin.fail("MigratePrefix", prefix=QUERY, destination="b", move=True) == "FAILED_PRECONDITION"
         assert await admin.count_cached() == [3, 3, 0, 0]
 
 

@@ -104,7 +104,7 @@ class Catalog:
         unshared: dict[BlockKey, Entry] = {}
         key: BlockKey | None = last
         while key is not None and key not in unshared and (entry := self.get(key)):
-            if unshared and self._count_children(key) > 1:
+            if unshared and (key in self._pool.pinned or self._count_children(key) > 1):
                 break
             unshared[key] = entry
             key = entry.parent

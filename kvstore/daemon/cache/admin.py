@@ -24,7 +24,6 @@ from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.pool import prompts
-from kvferry.kvstore.pool.batch_pins import BatchPins
 from kvferry.kvstore.pool.block_map import build_map, describe_blocks, describe_records
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.key_links import KeyLinks
@@ -55,9 +54,6 @@ class BlocksService:
     objects: ObjectTier | None
     deleter: Deleter | None
     pending_writes: PendingWrites | None
-
-    def __post_init__(self) -> None:
-        self._batch_pins = BatchPins()
 
     def handlers(self) -> rpc.Handlers:
         return [
@@ -129,7 +125,7 @@ class BlocksService:
         if key := await Catalog(self.state.last_generation.store.allocator, None).resolve(wanted.key, saved):
             if pin := wanted.pin:
                 store = self.state.last_generation.store
-                blocks = store.ask(lambda pool, _: self._batch_pins.pin(pool, key, wanted.earlier_batches, pin))
+                blocks = store.ask(lambda pool, _: self.state.batch_pins.pin(pool, key, wanted.earlier_batches, pin))
             else:
                 blocks = await self._unpin(key, wanted.earlier_batches)
             if keeper:
@@ -186,7 +182,8 @@ class BlocksService:
 
     async def _unpin(self, last: BlockKey, earlier: tuple[BlockKey, ...]) -> int:
         """Return the number of blocks unpinned. If none of the prompt's blocks were in memory, count those on disk instead."""
-        num_blocks, released = self.state.last_generation.store.ask(lambda pool, _: self._batch_pins.unpin(pool, last, earlier))
+        store = self.state.last_generation.store
+        num_blocks, released = store.ask(lambda pool, _: self.state.batch_pins.unpin(pool, last, earlier))
         forgotten = [key for key in released if self.keeper and self.keeper.forget(key)]
         if num_blocks:
             return num_blocks

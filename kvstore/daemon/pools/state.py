@@ -12,6 +12,7 @@ from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
+from kvferry.kvstore.pool.batch_pins import BatchPins
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
 from kvferry.types import NodeAddress
@@ -79,6 +80,7 @@ class PoolState:
     session_or_none: WorkerSession | None = None
     last_worker: WorkerInfo | None = None
     is_engine_managed: bool = False
+    batch_pins: BatchPins = field(default_factory=BatchPins)
 
     @property
     def generation(self) -> PoolGeneration:

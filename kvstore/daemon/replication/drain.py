@@ -109,4 +109,7 @@ class Drain:
         if is_done and (num_left := sum(migration.count_left() for migration in self._migrations.values())):
             left = f"{format_count(num_left, 'cached block')} left behind"
             why = f"{left}: {why}" if why else left
-        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, is_done)
+        error = ""
+        if is_done:
+            error = next(filter(None, map(Migration.explain_lost_pins, self._migrations.values())), "")
+        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, is_done, error)

@@ -1,6 +1,6 @@
 """Migrates a draining node's cached prefixes to a successor, at background priority.
 
-The node asks its successor to pull each prefix, as it does for a replica.
+The node asks its successor to pull each prefix, as it does for a replica, and then to pin it if it is pinned here.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 from random import Random
@@ -15,7 +16,8 @@ from random import Random
 import grpc.aio
 
 from kvferry.common import logs
-from kvferry.control import FetchBlocks
+from kvferry.common.values import format_count
+from kvferry.control import FetchBlocks, PinPrompt
 from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
@@ -30,7 +32,7 @@ from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.kvstore.pool.prompts import keys_up_to
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.types import NodeAddress, OwnerId, PoolCounts
+from kvferry.types import NodeAddress, OwnerId, Pin, PoolCounts
 
 __all__ = ["Migration"]
 
@@ -74,6 +76,8 @@ class Migration:
         # For each target node, the prefixes that it has rejected. Each prefix's last key maps to the reason.
         self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}
         self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
+        self._moved_pins: set[tuple[BlockKey, Pin]] = set()  # The pins that a successor has taken over, by their last key.
+        self._pin_refusal = ""
 
     def owns(self, owner: OwnerId) -> bool:
         """Return whether ``owner`` holds blocks only for the successor to pull them."""
@@ -85,6 +89,13 @@ class Migration:
         num_stored = store.ask(lambda pool, _: len(pool.stored())) if store else 0
         return max(0, num_stored - len(self._delivered))
 
+    def explain_lost_pins(self) -> str:
+        """Return an error message if there are hard pins that no successor has taken over, or else ""."""
+        if not (pins := self._list_pins_left(Pin.HARD)):
+            return ""
+        why = self._pin_refusal or self.why or "their prefixes could not be copied"
+        return f"no other node has taken over {format_count(len(pins), 'hard pin')}: {why}"
+
     async def run(self) -> None:
         """Send this draining node's cached prefixes to another node, until cancelled or no node accepts more.
 
@@ -95,7 +106,7 @@ class Migration:
             if self._describe().worker is None:
                 _ = self._state.generation
             for tries_left in reversed(range(_TRIES)):
-                if await self._try_successors():
+                if await self._try_successors(is_last_try=not tries_left):
                     return
                 self.successor = self._last_successor
                 if tries_left:
@@ -111,7 +122,7 @@ class Migration:
             fields = logs.shown(blocks=self.blocks, left=self.count_left(), to=self.successor, why=self.why or None)
             log.log(logging.INFO if self._state.store_or_none else logging.DEBUG, "cache migration finished: %s", fields)
 
-    async def _try_successors(self) -> bool:
+    async def _try_successors(self, *, is_last_try: bool) -> bool:
         """Try to migrate the cache to each candidate node in turn. Return False if a later retry may make progress."""
         try:
             candidates = await self._candidates()
@@ -121,6 +132,9 @@ class Migration:
         if not candidates:
             self.why = "no other node in service has an engine or client with the same model, KV layout and role"
             return True
+        await self._move_hard_pins([info for info, _ in candidates])
+        if self._list_pins_left(Pin.HARD) and not is_last_try:  # A store that is still growing has more room soon.
+            return False
         for info, pool in candidates:
             self.successor = info.address
             self.why = ""
@@ -135,6 +149,44 @@ class Migration:
         await self._directory.announce(ours, TTL_SECONDS)
         found = successors(ours, await self._directory.nodes())
         return sorted(await sample_pools(found, self._random), key=lambda pair: pair[1].free, reverse=True)
+
+    def _list_pins_left(self, level: Pin) -> dict[BlockKey, tuple[BlockKey, ...]]:
+        """Return the last key of each pinned prompt that no successor has pinned yet, and those of its other parts.
+
+        The other parts are its earlier batches, and a hybrid model's tail.
+        """
+        if (store := self._state.store_or_none) is None:
+            return {}
+        pool = store.allocator
+        left = {}
+        for last, earlier in self._state.batch_pins.list_prompts(pool).items():
+            if pool.stored()[last].pin is level and (last, level) not in self._moved_pins:
+                left[last] = (*earlier, *pool.tree.tails.get(last, ())[-1:])
+        return left
+
+    async def _move_hard_pins(self, candidates: Sequence[NodeInfo]) -> None:
+        """Offer each candidate the hard pins that those before it have refused. Only its own limit on hard pins applies."""
+        for info in candidates:
+            if not self._list_pins_left(Pin.HARD):
+                return
+            self.successor = info.address
+            try:
+                async with rpc.connect(info.control) as channel:
+                    await self._move_pins(Pin.HARD, sys.maxsize, channel, info.address)
+            except KvferryError as error:
+                self._pin_refusal = str(error)
+
+    async def _move_pins(self, level: Pin, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress) -> None:
+        """Migrate the prompts that have a pin of ``level``, and pin those that the target has room for."""
+        for last, others in self._list_pins_left(level).items():
+            try:
+                for end in (*others, last):
+                    await self._move_in_steps(end, max_blocks, channel, target, resends=True)
+                wanted = PinPrompt(last.hex(), level, others)
+                if await rpc.call(channel, api.PIN_PROMPT, wanted, _STEP_SECONDS, str(target)):
+                    self._moved_pins.add((last, level))
+            except OutOfBlocksError as error:
+                self._pin_refusal = str(error)
 
     async def _move_to(self, info: NodeInfo, pool: PoolCounts) -> bool:
         """Copy this draining node's cached prefixes to the node ``info``, whose blocks are counted in ``pool``.
@@ -152,6 +204,7 @@ class Migration:
             return end in self._finished or end in self._delivered or end in refused
 
         try:
+            await self._move_pins(Pin.SOFT, max_blocks, channel, info.address)
             while True:
                 if self.blocks >= max_blocks:
                     if not (num_gained := await _wait_for_growth(info, size)):
@@ -187,13 +240,18 @@ class Migration:
         self.why = "the migration reached its limit of half of the successor's free blocks"
         return True
 
-    async def _move_in_steps(self, end: BlockKey, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress) -> None:
-        """Migrate the prefix whose last key is ``end``, or as much of it as brings :attr:`blocks` to ``max_blocks``."""
+    async def _move_in_steps(
+        self, end: BlockKey, max_blocks: int, channel: grpc.aio.Channel, target: NodeAddress, *, resends: bool = False
+    ) -> None:
+        """Migrate the prefix whose last key is ``end``, or as much of it as brings :attr:`blocks` to ``max_blocks``.
+
+        With ``resends``, it also offers the blocks that have been delivered before, possibly to another node.
+        """
         await asyncio.sleep(0)  # Thousands of prefixes in a row may need no call.
         store = self._state.last_generation.store
         keys = store.ask(lambda pool, _: keys_up_to(pool, end))
         step = max(1, _STEP_BYTES // store.layout.block_bytes)
-        num_done = len(list(takewhile(self._delivered.__contains__, keys)))
+        num_done = 0 if resends else len(list(takewhile(self._delivered.__contains__, keys)))
         while num_done < len(keys):
             if self.blocks >= max_blocks:
                 return

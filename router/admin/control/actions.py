@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -67,7 +67,10 @@ async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Oper
 
 
 async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.Operation) -> None:
-    """Copy each pool's blocks to the same pool of the destination. After a failure, it keeps the blocks that have arrived."""
+    """Copy each pool's blocks to the same pool of the destination. After a failure, it keeps the blocks that have arrived.
+
+    A move takes the prefix's pin along.
+    """
     operation.destination = destination = request.destination
     if not destination:
         raise InvalidRequestError("destination: is required", field="destination")
@@ -99,18 +102,19 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
                         f"{operation.num_blocks_copied} copied from {operation.instance}"
                     )
 
-    async def require_movable() -> None:
-        for each in source.member.engines:
-            await _require_movable(fleet, stores[each.start], keys[each.start])
+    async def require_movable() -> Pin | None:
+        pins = [await _require_movable(fleet, stores[each.start], keys[each.start]) for each in source.member.engines]
+        return Pin.HARD if Pin.HARD in pins else next(filter(None, pins), None)
 
-    if request.move:
-        await require_movable()
+    if request.move and await require_movable():
+        await _find_pinnable_stores(fleet, destination)
     copies = map(copy, stores[engine], keys[engine], targets[engine], source.ranks[engine])
     for error in await asyncio.gather(*copies, return_exceptions=True):
         if error is not None:
             raise error
     if request.move:
-        await require_movable()  # A request may have extended the prefix during the copy.
+        if level := await require_movable():  # A request may have extended the prefix during the copy.
+            await _move_pin(fleet, level, source, keys, destination)
         evictions = (fleet.call(pool, api.EVICT_PROMPT, key) for pool, key in zip(stores, keys, strict=True))
         operation.num_blocks_evicted = max(await asyncio.gather(*evictions))
         operation.summary += f", {operation.num_blocks_evicted} evicted there"
@@ -137,6 +141,7 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
             operation.num_blocks_done = progress.handed_over
             operation.destination = str(progress.successor or "")
             operation.detail = progress.why
+            operation.error = progress.error
             operation.summary = f"{name} {_format_drain(progress)}"
             if progress.done:
                 return
@@ -255,11 +260,8 @@ async def _find_targets(fleet: Fleet, source: Member, destination: str) -> list[
     return [pool.node for pool in member.stores]
 
 
-async def _require_movable(fleet: Fleet, pool: Pool, key: str) -> None:
-    """Raise ConfigError if longer prefixes extend this one: a move would evict them without copying them.
-
-    A hard pin is refused too, before anything is copied.
-    """
+async def _require_movable(fleet: Fleet, pool: Pool, key: str) -> Pin | None:
+    """Return the prefix's pin. Raises ConfigError if longer prefixes extend it: a move would evict them without copying them."""
     listed = await fleet.call(pool, api.LIST_PROMPTS, ListPrompts(key, 1, disk=True))
     if listed.total > 1 or not all(each.key.hex().startswith(key) for each in listed.prompts):
         raise ConfigError(
@@ -267,8 +269,33 @@ async def _require_movable(fleet: Fleet, pool: Pool, key: str) -> None:
             why=f"{pool.node} would also evict the longer prefixes that extend it ({listed.total})",
             hint="Copy it instead, or move one of the keys that `kvferry blocks find KEY` lists.",
         )
-    if any(each.pin is Pin.HARD for each in listed.prompts):
-        raise ConfigError("the prefix cannot be moved", why="it is pinned with --hard", hint="Copy it, or unpin it first.")
+    return listed.prompts[0].pin if listed.prompts else None
+
+
+async def _find_pinnable_stores(fleet: Fleet, destination: str) -> list[Pool]:
+    """Return the store pools of a move's destination. Raises ConfigError if only the source knows its address."""
+    try:
+        [member] = await fleet.select(destination)
+    except NotFoundError:
+        why = f"it is pinned, and the address of {destination} is unknown"
+        raise ConfigError("the prefix cannot be moved", why=why, hint="Give a --daemon for the destination too.") from None
+    if member.error:
+        raise member.error
+    return member.stores
+
+
+async def _move_pin(fleet: Fleet, level: Pin, source: Match, keys: Sequence[str], destination: str) -> None:
+    """Pin a prefix that has been copied on all ranks of the destination, and only then unpin it at the source."""
+    ranks = list(zip(source.member.stores, keys, source.ranks, strict=True))
+    targets = await _find_pinnable_stores(fleet, destination)
+    engine = source.best_engine
+    for (pool, key, located), target in zip(ranks[engine], targets[engine], strict=True):
+        earlier = await find_earlier_batches(fleet, pool, located, key)
+        if not await fleet.call(target, api.PIN_PROMPT, PinPrompt(key, level, earlier)):
+            raise ConfigError("the prefix cannot be moved", why=f"{target.node} has evicted the copy", hint="Retry.")
+    for pool, key, located in ranks:
+        if key:
+            await _set_pin(fleet, None, pool, key, located)
 
 
 def _format_drain(progress: DrainProgress) -> str:
