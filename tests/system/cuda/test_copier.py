@@ -14,6 +14,7 @@ from kvferry.workers.device.adapters import find_pci_address, open_device
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy
 from tests.system.cuda.conftest import GPU, count, on_new_thread
+from tests.vllm.gpu.copy_checks import check_many_descriptors, check_refused_pinning
 
 NUM_LAYERS = 3
 NUM_BLOCKS = 8
@@ -159,3 +160,12 @@ def test_dma_buf_holds_the_tensor_at_the_returned_offset():
 
 def test_pci_address_is_that_of_the_tensors_gpu():
     assert on_new_thread(find_pci_address, torch.empty(1, device=GPU)) == "0000:11:00.0"
+
+
+def test_batch_with_a_descriptor_for_each_block(in_vllm):
+    check_many_descriptors(GPU, 5_000)
+    assert count("cuMemcpyBatchAsync") == 2
+
+
+def test_copies_work_after_the_driver_has_refused_to_pin(in_vllm):
+    check_refused_pinning(GPU)

@@ -46,7 +46,7 @@ VARIANTS = {
         variables={"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"},
         needs_gpu=True,
     ),
-    "fp8 experts": Variant(2, 8, has_experts=True, flags=(_FP8_CACHE, "--quantization=fp8"), needs_gpu=True),
+    "fp8 experts": Variant(2, 8, has_experts=True, flags=(_FP8_CACHE, "--quantization=fp8_per_tensor"), needs_gpu=True),
     "sleepy": Variant(4, 32, flags=("--enable-sleep-mode",) * HAS_GPU),
 }
 

@@ -6,6 +6,7 @@ no device memory to the others.
 
 import asyncio
 import contextlib
+import math
 import os
 import random
 import sys
@@ -15,6 +16,7 @@ import pytest
 import pytest_asyncio
 import torch
 
+from kvferry.router.audit import noise
 from tests.fakes import verify
 from tests.support.daemons import eventually
 from tests.vllm.gpu.fleet import BLOCK_TOKENS, NUM_LAYERS, NUM_NEW, NUM_STORED, VARIANTS, start_fleet, write_model
@@ -94,6 +96,27 @@ async def test_store_hit_equals_a_hit_in_the_gpus_cache(fleet, name):
         await call(instance, "fill_cache", value="3")
         async with instance.counts(fetched=1, lost=0):
             assert await answer(instance, [*prefix, *rest], NUM_STORED) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "rounding"),
+    [
+        ("block-major", noise.ROUNDING_16_BITS),
+        pytest.param("fp8 in expandable segments", noise.ROUNDING_FP8_KV, marks=needs_gpu),
+        pytest.param("fp8 experts", noise.ROUNDING_FP8, marks=needs_gpu),
+    ],
+)
+async def test_audit_allows_for_the_rounding_of_other_batches(fleet, name, rounding):
+    instance = await fleet.get(name)
+    await instance.reset_prefix_cache()
+    prompt = draw(NUM_NEW + 1)
+    await instance.complete(prompt, max_tokens=1, cache_salt="at once")
+    for end in range(BLOCK_TOKENS, len(prompt), BLOCK_TOKENS):
+        await instance.complete(prompt[: end + 1], max_tokens=1, cache_salt="block by block")
+    errors = await call(instance, "measure_rounding")
+    print("relative error by layer:", *(f"{error:.4f}" for error in errors))
+    for depth, error in enumerate(errors[1:], 1):
+        assert error <= rounding * math.sqrt(depth)
 
 
 async def test_direct_hand_offs_between_both_layouts(fleet):
