@@ -59,7 +59,7 @@ PROCESS_VARIABLES = {
     "KVFERRY_AUDIT_KEY": "The secret with which routers sign KV audits, and without which an engine ignores them. The default is "
     "the SHA-256 of the admin key in hex.",
     "KVFERRY_DEVICE_PATH": "How each SGLang rank moves KV: staged (the default), rdma, nixl, or auto for the fastest. "
-    "On GPUs, kvferry up, demo and bench apply it to both engines, and default to auto.",
+    "On GPUs, kvferry up, demo and bench apply it to both engines.",
     "KVFERRY_FEATURES": "The features of an engine's adapter: all (the default), core for none, or a list such as all,-audits.",
     "KVFERRY_MOONCAKE_NAMESPACE": "The tenant of the Mooncake Store API, which must identify the model. It is required there.",
     "KVFERRY_MOONCAKE_OPTIONS": "A JSON object with further settings of the Mooncake Store API.",

@@ -50,8 +50,8 @@ def place_on_gpus(
 ) -> list[ProcessSpec]:
     """Assign ``gpus`` to the servers in turn. If there are too few, servers share them and divide their memory.
 
-    The engine chooses the dtype and the size of its KV cache, unless the user has. Likewise, hand-offs take the fastest path.
-    Without GPUs, nothing changes.
+    The engine chooses the dtype and the size of its KV cache, unless the user has. Hand-offs are staged, unless
+    ``KVFERRY_DEVICE_PATH`` names another path. Without GPUs, nothing changes.
 
     Raises:
         ConfigError: One server needs more GPUs than there are, or ``KVFERRY_DEVICE_PATH`` is invalid.
@@ -109,7 +109,7 @@ def _find_connector(arguments: Sequence[str]) -> tuple[int, dict[str, Any]] | No
 
 
 def _choose_device_path() -> str:
-    text = os.environ.get(_PATH_VARIABLE) or DevicePath.AUTO.value
+    text = os.environ.get(_PATH_VARIABLE) or DevicePath.STAGED.value
     try:
         return parse_enum(text, DevicePath).value
     except ValueError as error:

@@ -76,25 +76,25 @@ def test_up_assigns_each_sglang_server_its_own_gpus_by_tp_size(tmp_path):
 @pytest.mark.parametrize(
     ("setup", "gpus", "variable", "expected"),
     [
-        (VllmSetup.KVFERRY, GPUS, "", "auto"),
-        (VllmSetup.KVFERRY, GPUS, "Staged", "staged"),
+        (VllmSetup.KVFERRY, GPUS, "", "staged"),
+        (VllmSetup.KVFERRY, GPUS, "Auto", "auto"),
         (VllmSetup.KVFERRY, [], "", None),
         (VllmSetup.KVFERRY_NIXL, GPUS, "", "nixl"),
         (VllmSetup.NIXL, GPUS, "", None),
     ],
 )
-def test_vllm_on_gpus_takes_the_fastest_path_unless_one_is_named(setup, gpus, variable, expected, monkeypatch):
+def test_vllm_on_gpus_stages_unless_a_path_is_named(setup, gpus, variable, expected, monkeypatch):
     monkeypatch.setenv("KVFERRY_DEVICE_PATH", variable)
     connectors = [json.loads(flags["--kv-transfer-config"]) for _, flags in bench(setup, gpus)]
     assert [each.get("kv_connector_extra_config", {}).get("device_path") for each in connectors] == [expected] * 2
 
 
-def test_sglang_on_gpus_takes_the_fastest_path_and_keeps_nixl_off_the_network(tmp_path, monkeypatch):
+def test_sglang_on_gpus_stages_and_keeps_nixl_off_the_network(tmp_path, monkeypatch):
     (tmp_path / "config.json").write_text('{"num_attention_heads": 2, "hidden_size": 8, "num_hidden_layers": 1}')
     monkeypatch.delenv("UCX_NET_DEVICES", raising=False)
     config = parse(UpCommandConfig, ["--engine=sglang"], {}, prog="test")
     specs = sglang_cluster.build_sglang_processes(config, tmp_path, tmp_path, 9000)
-    assert {("KVFERRY_DEVICE_PATH", "auto"), ("UCX_NET_DEVICES", "lo")} <= set(place_on_gpus(specs, config, GPUS)[-1].environment)
+    assert {("KVFERRY_DEVICE_PATH", "staged"), ("UCX_NET_DEVICES", "lo")} <= set(place_on_gpus(specs, config, GPUS)[-1].environment)
     monkeypatch.setenv("KVFERRY_DEVICE_PATH", "nvlink")
     with pytest.raises(ConfigError, match="invalid KVFERRY_DEVICE_PATH 'nvlink'"):
         place_on_gpus(specs, config, GPUS)
