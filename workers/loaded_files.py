@@ -9,10 +9,10 @@ import string
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-import xxhash
-
 from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
+from kvferry.workers import hub
+from kvferry.workers.file_digests import hash_files
 from kvferry.workers.models import read_json
 
 RANK_PATTERN = "model-rank-{rank}-part-{part}.safetensors"
@@ -21,8 +21,14 @@ RANK_PATTERN = "model-rank-{rank}-part-{part}.safetensors"
 # The suffixes of the pickles that each --load-format reads, in the order in which it looks for them.
 _PICKLE_SUFFIXES = {"auto": ("bin", "pt"), "hf": ("bin", "pt"), "pt": ("pt",)}
 _TRAINING_STATE = ("training_args.bin", "optimizer.bin", "optimizer.pt", "scheduler.pt", "scaler.pt")
-_CHUNK_BYTES = 1 << 22
 _INDEX = "model.safetensors.index.json"
+
+
+def find_directory(model: str, revision: str | None) -> Path:
+    """Return the directory of a model, given as a path or as a name on the Hugging Face Hub. It may not exist."""
+    if Path(model).is_dir():
+        return Path(model)
+    return hub.cached(model, revision, ("config.json",)) or Path(model)
 
 
 def find_safetensors(directory: Path) -> list[Path]:
@@ -74,12 +80,5 @@ def find_pickles(directory: Path, load_format: str) -> list[Path]:
 
 
 def hash_pickles(config_revision: str, files: Sequence[Path]) -> str:
-    """Return the revision of a checkpoint in PyTorch's format. It reads every byte, as only unpickling could find the tensors."""
-    digests = []
-    for path in files:
-        state = xxhash.xxh3_128()
-        with path.open("rb") as file:
-            while chunk := file.read(_CHUNK_BYTES):
-                state.update(chunk)
-        digests.append(state.hexdigest())
-    return hash_values(config_revision, digests)
+    """Return the revision of a checkpoint in PyTorch's format. Raises ModelFilesError if a file is unreadable."""
+    return hash_values(config_revision, hash_files(files))

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
 
+from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
 from kvferry.workers import hub
+from kvferry.workers.file_digests import hash_files
 
 if TYPE_CHECKING:
     import torch
@@ -30,8 +32,6 @@ _COPY_HINT = "Copy or download the complete model directory again."
 _IGNORED_CONFIG_KEYS = frozenset(
     {"_name_or_path", "bos_token_id", "dtype", "eos_token_id", "pad_token_id", "torch_dtype", "transformers_version", "use_cache"}
 )
-_NUM_SAMPLES = 8
-_SAMPLE_BYTES = 512
 
 
 def resolve_model(name_or_dir: str) -> Path:
@@ -74,9 +74,7 @@ def _validate_directory(path: Path, name_or_dir: str) -> Path:
 def fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
     """Return the fingerprint of the model in ``path``. KV is reusable only between equal fingerprints.
 
-    ``revision`` hashes the keys of config.json that can affect KV, and a sample of the weights to avoid reading every byte: each
-    shard's size and safetensors header, plus eight evenly spaced 512-byte ranges per tensor, including its first and last bytes.
-    This detects training, which changes nearly every weight, but misses an edit that falls between samples. Resharding the same
+    ``revision`` hashes the keys of config.json that can affect KV, and every byte of the weight files. Resharding the same
     weights changes the fingerprint, which costs only cache hits.
 
     Raises:
@@ -89,9 +87,8 @@ def hash_checkpoint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[
     """Return the :func:`fingerprint` of a parsed model configuration and its weight files."""
     semantic = {key: value for key, value in config.items() if key not in _IGNORED_CONFIG_KEYS}
     state = hashlib.blake2b(_canonical(semantic).encode(), digest_size=16)
-    for shard in shards:
-        _check_shard(shard)
-        state.update(_hash_shard(shard))
+    if shards:
+        state.update(hash_weight_files(shards).encode())
     quantization = config.get("quantization_config")
     return Fingerprint(
         model=_architecture(config),
@@ -103,12 +100,10 @@ def hash_checkpoint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[
 
 
 def hash_weight_files(shards: list[Path]) -> str:
-    """Return a digest of samples of safetensors files. Raises ModelFilesError if one is missing or cut off."""
-    state = hashlib.blake2b(digest_size=16)
+    """Return a digest of safetensors files. Raises ModelFilesError if one is missing or cut off."""
     for shard in shards:
         _check_shard(shard)
-        state.update(_hash_shard(shard))
-    return state.hexdigest()
+    return hash_values(hash_files(shards))
 
 
 # --- the directory's files --------------------------------------------------------------------------------------------
@@ -164,30 +159,6 @@ def _check_shard(shard: Path) -> None:
     except (OSError, SafetensorError) as error:
         why = f"{shard.name} is missing" if isinstance(error, FileNotFoundError) else f"{shard.name}: {error}"
         raise _refuse(shard.parent, why, _COPY_HINT) from error
-
-
-def _hash_shard(shard: Path) -> bytes:
-    """Hash a validated shard's size, header and samples of each tensor.
-
-    A safetensors file holds a little-endian uint64 header length, a JSON header, and the data that ``data_offsets`` refers to.
-    """
-    state = hashlib.blake2b(shard.stat().st_size.to_bytes(8, "little"), digest_size=32)
-    with shard.open("rb") as file:
-        header = file.read(int.from_bytes(file.read(8), "little"))
-        data = file.tell()
-        tensors = {name: entry for name, entry in json.loads(header).items() if name != "__metadata__"}
-        state.update(_canonical(tensors).encode())
-        for start, end in sorted(entry["data_offsets"] for entry in tensors.values()):
-            for offset in _sample_offsets(end - start):
-                file.seek(data + start + offset)
-                state.update(file.read(min(_SAMPLE_BYTES, end - start - offset)))
-    return state.digest()
-
-
-def _sample_offsets(length: int) -> list[int]:
-    """Return evenly spaced sample offsets that cover both ends of a tensor of ``length`` bytes."""
-    last = max(0, length - _SAMPLE_BYTES)
-    return sorted({last * i // (_NUM_SAMPLES - 1) for i in range(_NUM_SAMPLES)})
 
 
 def rope_of(config: Mapping[str, Any]) -> str:

@@ -5,11 +5,13 @@ registers the connector, and leaves one hook that waits for the API server's arg
 command line or ``KVFERRY_FEATURES`` chooses kvferry.
 """
 
+import inspect
 import multiprocessing
 import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from traceback import walk_stack
 from typing import Any
 
 from kvferry.common.interpreter import IS_CLIENT_ONLY
@@ -30,7 +32,23 @@ def register() -> None:
         from kvferry.workers.stacks import dynamo
 
         dynamo.register(protocols)
+    _start_hashing()
     _start_features()
+
+
+def _start_hashing() -> None:
+    """Hash the checkpoint while vLLM loads it, because the connector is created only afterwards.
+
+    An engine core or a worker loads its plugins with its configuration on the stack. Otherwise the connector reads the files.
+    """
+    from kvferry.workers.vllm.compat.siblings import uses_kvferry
+
+    configs = (frame.f_locals.get("vllm_config") for frame, _ in walk_stack(inspect.currentframe()))
+    engine = next(filter(None, configs), None)
+    if engine is not None and uses_kvferry(getattr(engine, "kv_transfer_config", None)):
+        from kvferry.workers.vllm.identity.checkpoints import start_hashing_checkpoint
+
+        start_hashing_checkpoint(engine)
 
 
 def _start_features() -> None:

@@ -11,7 +11,6 @@ from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from tests.compat.snapshots import RELEASED
 from tests.fakes.vllm_config import attention_layer, engine_config
 
-# Its checkpoint has a small and a large tensor, because the fingerprint hashes the one in full and samples the other.
 MODEL = RELEASED / "model"
 CONFIG = {"architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2, "rope_theta": 10000.0, "transformers_version": "4.57.0"}
 # Together, these cover every clause of the released vLLM fingerprint.
@@ -33,8 +32,8 @@ VLLM_CASES = {
 }
 
 
-def identify_vllm(name):
-    """Return the layout and the fingerprint of a rank in one of the cases."""
+def identify_vllm(name, revision=None):
+    """Return the layout and the fingerprint of a rank in one of the cases. ``revision`` replaces the checkpoint's digest."""
     case = VLLM_CASES[name]
     engine = engine_config(
         dtype="torch.bfloat16",
@@ -53,4 +52,6 @@ def identify_vllm(name):
     layout = layout_of([[View(layer * 1024, (16, 2, 4, 4), (64, 32, 8, 2)) for layer in range(2)]], DType.BFLOAT16)
     layout = replace(layout, tp_rank=parts.rank, tp_size=parts.ranks, **case.get("layout", {}))
     layers = [attention_layer(case.get("backend", "CPU_ATTN"), case.get("packing", ""))]
-    return layout, build_fingerprint(fingerprint(MODEL, "torch.bfloat16"), engine, layout, layers, parts, case.get("groups", ()))
+    model = fingerprint(MODEL, "torch.bfloat16")
+    model = replace(model, revision=revision or model.revision)
+    return layout, build_fingerprint(model, engine, layout, layers, parts, case.get("groups", ()))

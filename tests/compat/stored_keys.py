@@ -4,6 +4,7 @@ It configures the placeholders for SGLang, so it runs in the probe's process.
 """
 
 import importlib
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -44,6 +45,11 @@ SGLANG_CASES = {
     },
     "last rank": {"rank": {"tp_rank": 1, "tp_size": 2, "pp_rank": 1, "pp_size": 2}, "pool": {"start_layer": 2}},
     "page first": {"pool": {"layout": "page_first", "storage_format_tag": "packed"}},
+}
+# Up to release 0.8, a checkpoint's revision covered only samples of its weights. All else in the keys must stay as recorded.
+SAMPLED_REVISIONS = {
+    "6889fa0929cc2c62f3a6a7204b76a26e": "39060e4710a223727035778c3082c58f",
+    "b92fc2876a4e0f89a412ec5c56d6a167": "e44d0ed48e36ca3a830f93d62e5a7478",
 }
 HYBRID_CASES = {
     "one group": [Group(4)],
@@ -108,7 +114,9 @@ def build_sglang_spec(case):
     pages = [np.empty((2, 1, 64), np.uint8)] * 4
     with mock.patch.object(hicache, "view_host_pool", return_value=pages), mock.patch.object(hicache, "PartClient") as client:
         hicache.KvferryStorage(rank).register_mem_pool_host(pool)
-    return client.call_args.args[0]
+    spec = client.call_args.args[0]
+    revision = SAMPLED_REVISIONS.get(spec.model.revision, spec.model.revision)
+    return replace(spec, model=replace(spec.model, revision=revision))
 
 
 def fake_sglang():

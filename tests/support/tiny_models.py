@@ -7,6 +7,7 @@ lost, stale or misplaced KV page shows in the tokens. The tokenizer is one token
 from __future__ import annotations
 
 import json
+import shutil
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -203,3 +204,14 @@ def _tokenizer(context: int) -> PreTrainedTokenizerFast:
         **special,
     )
     return wrapped
+
+
+def copy_with_one_changed_byte(checkpoint, directory):
+    """Copy a checkpoint, and flip the lowest bit of one embedding weight far from both ends of that tensor."""
+    path = shutil.copytree(checkpoint, directory) / "model.safetensors"
+    content = bytearray(path.read_bytes())
+    data_start = 8 + int.from_bytes(content[:8], "little")
+    start, end = json.loads(content[8:data_start])["model.embed_tokens.weight"]["data_offsets"]
+    content[data_start + start + (end - start) // 8 * 4] ^= 1
+    path.write_bytes(content)
+    return directory

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import shutil
 import subprocess
 import sys
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -239,15 +239,18 @@ def test_changing_any_weight_tensor_changes_the_revision_in_the_model_fingerprin
         assert changed_fields(tiny_directory, tmp_path / str(i)) == {"revision"}, name
 
 
-@given(st.integers(0, 1 << 22))
-def test_bytes_sampled_for_the_fingerprint_cover_a_tensor_evenly(length: int) -> None:
-    offsets = models._sample_offsets(length)
-    width = models._SAMPLE_BYTES
-    assert offsets[0] == 0
-    assert offsets[-1] + width >= length
-    assert all(0 <= offset <= max(0, length - width) for offset in offsets)
-    gaps = [b - a for a, b in pairwise(offsets)]
-    assert not gaps or max(gaps) - min(gaps) <= 1
+def test_changing_one_byte_anywhere_in_the_weights_changes_the_revision(tiny_directory: Path, run_seed: int) -> None:
+    path = tiny_directory / "model.safetensors"
+    content = path.read_bytes()
+    data_start = 8 + int.from_bytes(content[:8], "little")
+    revisions = {fingerprint(tiny_directory, F32).revision}
+    offsets = random.Random(run_seed).sample(range(data_start, len(content)), 50)
+    for offset in offsets:
+        edited = bytearray(content)
+        edited[offset] ^= 1
+        path.write_bytes(edited)
+        revisions.add(fingerprint(tiny_directory, F32).revision)
+    assert len(revisions) == 1 + len(offsets)
 
 
 @pytest.fixture

@@ -20,7 +20,8 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
-from kvferry.workers.models import fingerprint, resolve_model
+from kvferry.workers.file_digests import start_hashing
+from kvferry.workers.models import fingerprint, resolve_model, weight_files
 from kvferry.workers.reference.engine import Engine, EngineLimits
 from kvferry.workers.reference.kv_cache import KvCache, layout_of
 from kvferry.workers.reference.loader import LoadedModel, load_model
@@ -47,6 +48,7 @@ def run(config: WorkerConfig) -> int:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.
     model_dir = resolve_model(config.model)
+    start_hashing(lambda: weight_files(model_dir))
     model = load_model(model_dir, _dtype(config.dtype), ATTENTION, config.threads)
     log.info("loaded %s from %s", model.name, model_dir)
     asyncio.run(_serve(config, model, model_dir))

@@ -20,3 +20,6 @@ REQUESTED_ABORT = "Aborted by AbortReq"
 """During a hand-off, SGLang reports ``/abort_request`` with this in its message, and with status 500."""
 MEMORY_RELEASED = "released"
 """The ``ServerFlag`` that is set from ``/release_memory_occupation`` until all memory is back."""
+
+FILE_FORMATS = ("auto", "fastsafetensors", "runai_streamer", "safetensors")
+"""The values of ``--load-format`` that read a Hugging Face checkpoint's safetensors files."""

@@ -7,6 +7,7 @@ A plain server, which has no ``--disaggregation-mode``, selects it with a sideca
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 from collections.abc import Mapping
 from functools import cache, partial
@@ -21,7 +22,7 @@ from kvferry.workers.features.journal import open_journal
 from kvferry.workers.features.loops import report_failing_loops
 from kvferry.workers.session.sidecar_options import read_sidecar_variable
 from kvferry.workers.sglang import pooling
-from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.constants import BACKEND, FILE_FORMATS
 from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
 from kvferry.workers.sglang.features.places import BackendHooks, Place
 
@@ -83,6 +84,8 @@ def _configure(server_args: Any) -> None:
     open_journal()
     report_failing_loops()
     _start_reports()
+    if server_args.load_format in FILE_FORMATS and multiprocessing.parent_process() is None:
+        _start_hashing(server_args.model_path, server_args.revision)
     if getattr(server_args, "use_ray", False):
         _prepare_ray_actors(server_args)
     if is_backend:
@@ -94,6 +97,15 @@ def _configure(server_args: Any) -> None:
             handler(server_args)
     elif is_audited:
         _start_beside_other_backend()
+
+
+@cache
+def _start_hashing(model: str, revision: str | None) -> None:
+    """Hash the checkpoint in the launcher, which is idle while the schedulers load it."""
+    from kvferry.workers.file_digests import start_hashing
+    from kvferry.workers.loaded_files import find_directory, find_safetensors
+
+    start_hashing(lambda: find_safetensors(find_directory(model, revision)))
 
 
 def _has_sidecar() -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 PATH = "/v1/kvferry/weights"
 """Takes a :class:`Query`, which is signed like a withdrawal, and returns a :class:`Reply`."""
@@ -37,5 +37,5 @@ class Reply(Struct, frozen=True):
     """The instance's copy, and the outcome for a checkpoint: either ``digest`` or ``problem``, or neither if it is not local."""
 
     copy: Copy
-    digest: str = ""
+    digest: str = field(default="", name="files_digest")
     problem: str = ""

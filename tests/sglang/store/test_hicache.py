@@ -8,7 +8,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from tests.sglang.support.servers import build_hicache_arguments, http, wait_until
-from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.tiny_models import VOCAB_SIZE, copy_with_one_changed_byte, tiny_llama
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -67,6 +67,20 @@ def test_restarted_instance_hits_the_store(instances, model):
     wait_until(lambda: count_hits(server, model, "restart") == NUM_STORED, "the prefix is stored")
     server.kill()
     assert count_hits(server.start().wait(), model, "restart") == NUM_STORED
+
+
+@pytest.mark.extended
+def test_checkpoint_that_differs_in_one_byte_misses_the_store(servers, model, tmp_path):
+    edited = copy_with_one_changed_byte(model, tmp_path / "edited")
+    sidecar = servers.start_sidecar("one-byte", "--pool-bytes=1MiB", "--store-bytes=32MiB")
+    flags = (*build_hicache_arguments(sidecar.socket_dir), f"--admin-api-key={ADMIN_KEY}")
+    first = servers.start_sglang("original", *flags).wait()
+    wait_until(lambda: count_hits(first, model, "one byte") == NUM_STORED, "the prefix is stored")
+    first.kill()
+    second = servers.start_sglang("edited", *flags, f"--model-path={edited}").wait()
+    assert count_hits(second, edited, "one byte") == 0
+    wait_until(lambda: count_hits(second, edited, "one byte") == NUM_STORED, "the edited checkpoint uses the store")
+    second.kill()
 
 
 def test_requests_survive_a_sidecar_restart(instances, model):

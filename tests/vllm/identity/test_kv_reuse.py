@@ -24,6 +24,7 @@ from kvferry.workers.models import fingerprint
 from tests.fakes import cluster
 from tests.fakes.planted_misses import Chat, calling, write_text
 from tests.support.daemons import all_free, eventually
+from tests.support.tiny_models import copy_with_one_changed_byte
 from tests.vllm.support.checks.exact_routing import check_stored_prefixes
 from tests.vllm.support.checks.first_tokens import check_first_tokens
 from tests.vllm.support.checks.pauses import check_request_at_paused_decode
@@ -110,7 +111,7 @@ async def test_handoff_transfers_every_block_of_the_prompt_including_a_partly_fi
     assert [handoff.report.bytes for handoff in handoffs] == [-(-length // 32) * block_bytes] * 3
 
 
-async def test_default_engine_has_the_fingerprint_of_earlier_releases(fleet):
+async def test_default_engine_announces_the_fingerprint_of_its_checkpoint(fleet):
     announced = (await fleet.newcomer.store_status()).info.worker.fingerprint
     assert announced.revision == fingerprint(fleet.new, torch.float32).revision
     assert announced.dtype in {f"float32, vLLM's, {isa}, 32 tokens a block" for isa in ("vec", "neon")}
@@ -228,15 +229,18 @@ async def test_kv_of_a_request_that_spans_a_weight_update_is_not_shared(fleet):
         assert await split(*fleet.pair, [conversation]) == expected_tokens(fleet.new, [conversation])
 
 
-async def test_checkpoint_edit_outside_the_sampled_bytes_is_detected(fleet, tmp_path):
-    prompts = [[10 + token % 20 for token in prompt] for prompt in make_prompts("edit")]
-    with edited_copy(fleet.old, tmp_path / "edited") as tensors:
-        tensors[EMBEDDINGS][10:30] *= -1
-    assert fingerprint(tmp_path / "edited", torch.float32) == fingerprint(fleet.old, torch.float32)
-    await assert_shares_kv(fleet, fleet.old, prompts)
-    for server in fleet.pair:
-        await server.reload(tmp_path / "edited")
-    await assert_shares_kv(fleet, tmp_path / "edited", prompts)
+async def test_checkpoints_that_differ_in_one_byte_share_no_kv(fleet, tmp_path):
+    prompts = make_prompts("one byte")
+    edited = copy_with_one_changed_byte(fleet.new, tmp_path / "edited")
+    await fleet.prefill.reload(edited)
+    await fleet.prefill.generate(prompts)
+    await fleet.wait_until_listed(fleet.prefill, sum(len(prompt) // 32 for prompt in prompts))
+    async with fleet.newcomer.counts(fetched=0):
+        assert await fleet.newcomer.generate(prompts) == expected_tokens(fleet.new, prompts)
+    async with fleet.newcomer.counts(received=0, lost=3):
+        await split(fleet.prefill, fleet.newcomer, make_prompts("one byte, handed off"))
+    await fleet.decode.reload(edited)
+    await assert_shares_kv(fleet, edited, make_prompts("one byte on both"))
 
 
 async def test_direct_weight_write_suspends_kv_sharing_until_a_weight_version_is_set(fleet, tmp_path):

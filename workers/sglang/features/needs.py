@@ -72,7 +72,7 @@ PLUGIN = list_names(
         "environ:envs.": "SGLANG_RUST_SERVER",
         "server_args:": "add_disagg_transfer_backend_choices",
         _OPTIONS: "disaggregation_transfer_backend disaggregation_mode enable_hierarchical_cache hicache_storage_backend "
-        "hicache_storage_backend_extra_config speculative_algorithm",
+        "hicache_storage_backend_extra_config load_format model_path revision speculative_algorithm",
     },
 )
 

@@ -20,10 +20,10 @@ from typing import Any
 from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
-from kvferry.workers import hub
 from kvferry.workers.loaded_files import (
     RANK_PATTERN,
     find_consolidated,
+    find_directory,
     find_pickles,
     find_rank_files,
     find_safetensors,
@@ -32,6 +32,7 @@ from kvferry.workers.loaded_files import (
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime, weight_updates
 from kvferry.workers.sglang.compat.runtime import get_model, get_parallel, get_serving
+from kvferry.workers.sglang.constants import FILE_FORMATS
 from kvferry.workers.sglang.identity.repeats import NamedWeights, Outcome, Update
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
@@ -39,7 +40,6 @@ from kvferry.workers.sglang.request.inputs import label_request
 __all__ = ["Identity", "describe_draft", "get_identity"]
 
 _DEFAULT_VERSION = "default"
-_FILE_FORMATS = ("auto", "fastsafetensors", "runai_streamer", "safetensors")
 _WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
 
 
@@ -61,14 +61,14 @@ class Identity:
     def __init__(self) -> None:
         model = get_model()
         dtype = runtime.read_model_dtype()
-        self.model_dir = _find_directory(model.model_path, model.revision)
+        self.model_dir = find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
         # A value of SGLang's weight_version that does not identify the loaded weights. No KV is shared while the server has this
         # version. It is the version from before the latest weight update, or SGLang's default version if the checkpoint could not
         # be hashed.
         self._stale_version: str | None = _DEFAULT_VERSION
-        if model.load_format in _FILE_FORMATS:
+        if model.load_format in FILE_FORMATS:
             with suppress(ModelFilesError):
                 base = hash_checkpoint(settings, dtype, _find_shards(self.model_dir))
                 self._stale_version = None
@@ -188,6 +188,10 @@ def get_weights_name() -> str:
     return get_identity().weights_name
 
 
+def get_kv_cache_dtype() -> str:
+    return str(get_model().kv_cache_dtype)
+
+
 def describe_draft() -> str:
     """Return a string that identifies the draft model's checkpoint, quantization and KV dtype, for hashing into store keys.
 
@@ -207,10 +211,6 @@ def describe_draft() -> str:
     return " ".join(parts)
 
 
-def _find_directory(path: str, revision: str | None) -> Path:
-    return Path(path) if Path(path).is_dir() else hub.cached(path, revision, ("config.json",)) or Path(path)
-
-
 def _find_shards(directory: Path) -> list[Path]:
     """Return the files that SGLang reads from a Hugging Face checkpoint. Raises ModelFilesError if ``directory`` is none."""
     standard = weight_files(directory)
@@ -220,7 +220,7 @@ def _find_shards(directory: Path) -> list[Path]:
 
 
 def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> Fingerprint:
-    """Return the fingerprint of a checkpoint that has other files, or another loader, than ``_FILE_FORMATS`` cover.
+    """Return the fingerprint of a checkpoint that has other files, or another loader, than ``FILE_FORMATS`` cover.
 
     Raises:
         ModelFilesError: The loader's weights need not be those of the files in ``directory``.
@@ -240,7 +240,7 @@ def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> 
         shards = find_consolidated(directory)
     elif pickles := find_pickles(directory, load_format):
         return replace(config, revision=hash_pickles(config.revision, pickles))
-    elif load_format in (*_FILE_FORMATS, "instanttensor", "layered"):
+    elif load_format in (*FILE_FORMATS, "instanttensor", "layered"):
         shards = find_safetensors(directory)
     if not shards:
         raise ModelFilesError(f"--load-format {load_format} loads no checkpoint files from {directory}")
@@ -249,7 +249,7 @@ def _hash_other_files(directory: Path, settings: dict[str, Any], dtype: Any) -> 
 
 def _hash_draft(path: str, revision: str | None) -> str:
     """Hash a draft model's checkpoint, which may be pickled. If its weights are not on this host, return its name instead."""
-    directory = _find_directory(path, revision)
+    directory = find_directory(path, revision)
     state = hashlib.sha256()
     with suppress(ModelFilesError):
         return hash_checkpoint(read_json(directory, "config.json"), runtime.read_model_dtype(), _find_shards(directory)).revision

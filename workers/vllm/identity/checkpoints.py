@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-from safetensors import safe_open
+from safetensors import SafetensorError, safe_open
 
 from kvferry.common.protocol.digest import hash_values
 from kvferry.common.redact import redact
 from kvferry.errors import ModelFilesError
-from kvferry.keys import Fingerprint
 from kvferry.workers import hub
+from kvferry.workers.file_digests import start_hashing
 from kvferry.workers.loaded_files import (
     RANK_PATTERN,
     find_consolidated,
@@ -103,6 +102,22 @@ def _read_config(directory: Path, load: Any) -> dict[str, Any]:
     return read_json(directory, _MISTRAL_CONFIG if is_mistral and (directory / _MISTRAL_CONFIG).is_file() else "config.json")
 
 
+def _read_tensor_names(shards: list[Path]) -> frozenset[str]:
+    names: set[str] = set()
+    for shard in shards:
+        with safe_open(shard, framework="numpy") as file:
+            names.update(file.keys())
+    return frozenset(names)
+
+
+def start_hashing_checkpoint(engine: Any) -> None:
+    """Start hashing the safetensors files that vLLM is about to load. ``engine`` is its ``VllmConfig``."""
+    model = engine.model_config
+    load = engine.load_config
+    if load.load_format in _FILE_FORMATS and not model.model_weights:
+        start_hashing(lambda: _find_shards(model_directory(model.model, model.revision), load))
+
+
 def hash_object_listing(url: str) -> str:
     """Identify a checkpoint that vLLM streams from ``url`` by the name, size and ETag of each safetensors file.
 
@@ -129,25 +144,12 @@ def hash_object_listing(url: str) -> str:
     return hash_values(*sorted(f"{each['path']} {each['size']} {each['e_tag']}" for each in objects))
 
 
-@dataclass(frozen=True, slots=True)
-class _Checkpoint:
-    """A checkpoint on disk. ``files`` has the real path, size and modification time in nanoseconds of each shard."""
-
-    config: Fingerprint
-    revision: str
-    tensor_names: frozenset[str]
-    files: tuple[tuple[Path, int, int], ...]
-
-
 class Checkpoints:
     """The checkpoints that one engine loads, at start and through ``reload_weights``. ``engine`` is its ``VllmConfig``.
 
     Attributes:
         config: The fingerprint of the model's config.json alone.
-        initial: The identity of the weights that the engine loaded at start.
-        initial_revision: A hash of the checkpoint files in the model directory at start-up, whether or not the engine loaded
-            them.
-        tensor_names: The tensors in those files.
+        tensor_names: The tensors of the checkpoint in the model directory at start-up, whether or not the engine loaded it.
 
     Raises:
         ModelFilesError: The model has neither config.json nor params.json.
@@ -155,49 +157,52 @@ class Checkpoints:
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
-        # The checkpoints loaded so far, by hash. The hash covers only samples of the files, so a reload checks here whether a
-        # different checkpoint had the same hash.
-        self._loaded: dict[str, _Checkpoint] = {}
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)
         self.config = hash_checkpoint(_read_config(self.directory, engine.load_config), model.dtype, [])
-        self.initial_revision = self.config.revision
         self.tensor_names: frozenset[str] = frozenset()
+        if not self._is_streamed():
+            with suppress(ModelFilesError, OSError, SafetensorError):
+                self.tensor_names = _read_tensor_names(_find_shards(self.directory, engine.load_config))
+
+    def identify_initial(self) -> WeightIdentity:
+        """Return the identity of the weights that the engine has loaded at start."""
         try:
-            checkpoint = self._read()
+            return self._identify_other_files() or self._check_loader() or self._identify_safetensors()
         except (ModelFilesError, OSError) as error:
-            self.initial = self._check_loader() or unknown(str(error))
-        else:
-            self.initial_revision = checkpoint.revision
-            self.tensor_names = checkpoint.tensor_names
-            self._loaded[checkpoint.revision] = checkpoint
-            self.initial = self._check_loader() or WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
-        if self.initial.origin is Origin.UNKNOWN:
-            try:
-                self.initial = self._identify_other_files() or self.initial
-            except (ModelFilesError, OSError) as error:
-                self.initial = unknown(str(error))
+            return unknown(str(error))
 
     def identify_reload(self, started_ns: int) -> WeightIdentity | None:
         """Return the weight identity after ``reload_weights``, which equals that of an engine started on the same files.
 
         Returns None if the files do not identify the weights: they have another config.json, lack tensors, or were written after
-        the reload began at ``started_ns``. The same holds if other files that were loaded earlier had the same hash, which is
-        possible because it covers only samples of their content.
+        the reload began at ``started_ns``.
         """
+        if self._check_loader() or self._is_streamed() or not self.tensor_names:
+            return None
+        model = self._engine.model_config
+        load = self._engine.load_config
         try:
-            checkpoint = self._read()
-        except (ModelFilesError, OSError):
+            directory = model_directory(model.model, model.revision)
+            config = _read_config(directory, load)
+            shards = _find_shards(directory, load)
+            if hash_checkpoint(config, model.dtype, []) != self.config or not self.tensor_names <= _read_tensor_names(shards):
+                return None
+            revision = hash_checkpoint(config, model.dtype, shards).revision
+            is_overwritten = any(shard.stat().st_mtime_ns > started_ns for shard in shards)
+        except (ModelFilesError, OSError, SafetensorError):
             return None
-        if self._check_loader() or self._is_streamed() or checkpoint.config != self.config:
-            return None
-        if not self.tensor_names or not self.tensor_names <= checkpoint.tensor_names:
-            return None
-        if any(modified_ns > started_ns for _, _, modified_ns in checkpoint.files):
-            return None
-        if self._loaded.setdefault(checkpoint.revision, checkpoint) != checkpoint:
-            return None
-        return WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
+        return None if is_overwritten else WeightIdentity(Origin.CHECKPOINT, revision)
+
+    def _identify_safetensors(self) -> WeightIdentity:
+        model = self._engine.model_config
+        load = self._engine.load_config
+        if self._is_streamed():
+            revision = hash_values(self.config.revision, hash_object_listing(model.model_weights))
+        else:
+            shards = _find_shards(self.directory, load)
+            revision = hash_checkpoint(_read_config(self.directory, load), model.dtype, shards).revision
+        return WeightIdentity(Origin.CHECKPOINT, revision)
 
     def _identify_other_files(self) -> WeightIdentity | None:
         """Return the identity of weights from the files of single ranks or from pickles, or None if vLLM has read neither."""
@@ -206,6 +211,8 @@ class Checkpoints:
         if load.load_format in _RANK_FORMATS:
             return WeightIdentity(Origin.CHECKPOINT, self._hash_rank_files())
         if model.model_weights:
+            return None
+        if self.tensor_names and load.load_format in _FILE_FORMATS:  # vLLM prefers safetensors.
             return None
         for place in _list_places(self.directory, load.download_dir):
             if files := find_pickles(place, load.load_format):
@@ -240,24 +247,3 @@ class Checkpoints:
 
     def _is_streamed(self) -> bool:
         return str(self._engine.model_config.model_weights).lower().startswith(OBJECT_SCHEMES)
-
-    def _read(self) -> _Checkpoint:
-        model = self._engine.model_config
-        load = self._engine.load_config
-        if self._is_streamed():
-            revision = hash_values(self.config.revision, hash_object_listing(model.model_weights))
-            return _Checkpoint(self.config, revision, frozenset(), ())
-        path = model_directory(model.model, model.revision)
-        config = _read_config(path, load)
-        shards = _find_shards(path, load)
-        revision = hash_checkpoint(config, model.dtype, shards).revision
-        names: set[str] = set()
-        files = []
-        for shard in shards:
-            with safe_open(shard, framework="numpy") as file:
-                names.update(file.keys())
-            status = shard.stat()
-            files.append((shard.resolve(), status.st_size, status.st_mtime_ns))
-        # Each training step may bring a new checkpoint, so equal sets of tensor names share one object to save memory.
-        tensor_names = self.tensor_names if names == self.tensor_names else frozenset(names)
-        return _Checkpoint(hash_checkpoint(config, model.dtype, []), revision, tensor_names, tuple(files))

@@ -28,7 +28,7 @@ class RankWeights:
     def __init__(self, engine: VllmConfig, rank: int, version: str = "") -> None:
         self.report: WeightReport
         self.checkpoints = Checkpoints(engine)
-        self.revision = self.checkpoints.initial_revision
+        self.revision = self.checkpoints.config.revision
         self.changes = RankChanges(rank)
         self.adapters: Adapters | None = None
         self.on_update: Callable[[], None] = lambda: None
@@ -59,7 +59,7 @@ class RankWeights:
         return reports
 
     def _identify_initial(self) -> WeightIdentity:
-        return self.checkpoints.initial
+        return self.checkpoints.identify_initial()
 
     def _advance(self, num_checks: int) -> None:
         self._is_reported = False

@@ -137,7 +137,7 @@ class WeightWatcher(RankWeights):
         return WeightLabels(self._worker, self.checkpoints.config.revision, self._checksum_parameters)
 
     def _identify_initial(self) -> WeightIdentity:
-        return self._labels.identify_copy() or self.checkpoints.initial
+        return self._labels.identify_copy() or self.checkpoints.identify_initial()
 
     def _publish(self, report: WeightReport) -> None:
         self._labels.export(report.identity)

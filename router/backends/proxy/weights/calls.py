@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client, quote_response
@@ -15,11 +15,14 @@ from kvferry.router.payloads.bodies import write
 
 MAX_CHECK_SECONDS = 30.0
 """An engine answers :meth:`WeightCalls.check` between two steps."""
+MAX_CALL_SECONDS = 1800.0
+"""The limit of a call that reads a whole checkpoint. An API server also responds while its engine hangs."""
 
-_MAX_CALL_SECONDS = 1800.0  # An API server also responds while its engine hangs.
 _SERVER_ERRORS = tuple(range(500, 600))
 _CHECK_SECONDS = 10.0
 _MAX_MISSED_CHECKS = 3
+
+_Result = TypeVar("_Result")
 
 
 class WeightCalls(Protocol):
@@ -47,7 +50,7 @@ async def post(client: Client, path: str, fields: Mapping[str, Any], headers: Ma
     return body
 
 
-async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[None], max_seconds: float = _MAX_CALL_SECONDS) -> None:
+async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[_Result], max_seconds: float = MAX_CALL_SECONDS) -> _Result:
     """Wait for a call while the instance's API server responds, because a load or a pause can take minutes."""
     where = Where(peer=monitor.client.name)
     task = asyncio.ensure_future(call)
@@ -61,6 +64,6 @@ async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[None], max_se
                 raise PeerUnavailableError("the instance has stopped responding", where=where)
         if not task.done():
             raise PeerUnavailableError(f"the engine has not finished a call in {max_seconds:g} s", where=where)
-        task.result()
+        return task.result()
     finally:
         task.cancel()

@@ -21,6 +21,7 @@ from kvferry.common.protocol.wanted_weights import PATH, Copy, Query, Reply
 from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.weights.calls import MAX_CALL_SECONDS
 from kvferry.router.backends.proxy.weights.plan import WeightOrder, explain_lack
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL
@@ -35,7 +36,6 @@ _MAX_FAILURES = 4096
 _MAX_RETIRED = 16384
 _RETIRED_SECONDS = 30 * DAY
 _COPY_SECONDS = 5.0
-_EXAMINE_SECONDS = 300.0  # That reads a little of each tensor, perhaps from a cold network file system.
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -165,7 +165,7 @@ class WeightOrders:
         body = msgspec.json.encode(Query(self._build_copy(monitor), checkpoint))
         headers = {"content-type": "application/json", SIGNATURE_HEADER: sign_order(body, self.get_audit_key())}
         try:
-            async with running_timeout(_EXAMINE_SECONDS if checkpoint else _COPY_SECONDS):
+            async with running_timeout(MAX_CALL_SECONDS if checkpoint else _COPY_SECONDS):
                 status, answer = await client.fetch(PATH, {**headers, **client.key.get_headers()}, body)
         except TimeoutError:
             raise PeerUnavailableError(f"{PATH} timed out", where=where) from None

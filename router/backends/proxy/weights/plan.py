@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from kvferry.types import Role
@@ -45,7 +45,7 @@ class WeightOrder(Struct, frozen=True):
     stamp: Annotated[int, Meta(ge=0, lt=1 << 52)]
     checkpoint: str = ""
     handle: str = ""
-    digest: str = ""
+    digest: str = field(default="", name="files_digest")
     in_flight: InFlight = InFlight.WAIT
     is_rolling: bool = False
     tolerated: tuple[str, ...] = ()

@@ -89,7 +89,7 @@ class WeightUpdater:
         await self._check(monitor)
         if not checkpoint or monitor.wanted_revision is None:
             return ""
-        reply = await self._orders.exchange(monitor, checkpoint)
+        reply = await await_while_alive(monitor, self._orders.exchange(monitor, checkpoint))
         if reply.problem:
             where = Where(peer=monitor.client.name)
             raise PeerUnavailableError(f"the checkpoint {checkpoint!r} cannot be loaded", where=where, why=reply.problem)

@@ -3,6 +3,7 @@
 import json
 import shutil
 import urllib.request
+from unittest import mock
 
 import huggingface_hub.constants
 import numpy as np
@@ -10,7 +11,9 @@ import pytest
 from obstore.store import from_url
 from safetensors.numpy import save
 
+from kvferry.workers import vllm_plugin
 from kvferry.workers.models import fingerprint
+from kvferry.workers.vllm.identity import checkpoints
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.weights import Origin
 from tests.fakes.vllm_config import engine_config
@@ -32,7 +35,7 @@ def write(directory, files):
 def identify(model, download_dir=None, **fields):
     engine = engine_config(model=str(model), **fields)
     engine.load_config.download_dir = download_dir
-    identity = Checkpoints(engine).initial
+    identity = Checkpoints(engine).identify_initial()
     assert identity.origin is Origin.CHECKPOINT, identity.value
     return identity.value
 
@@ -57,7 +60,7 @@ def identify_with(directory, load_format, *, tp_size=1, pp_size=1, **options):
     engine = engine_config(model=str(directory))
     vars(engine.load_config).update(load_format=load_format, model_loader_extra_config=options)
     vars(engine.parallel_config).update(tensor_parallel_size=tp_size, pipeline_parallel_size=pp_size)
-    return Checkpoints(engine).initial
+    return Checkpoints(engine).identify_initial()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +87,7 @@ def test_identity_follows_the_files_that_the_loader_chooses(tmp_path, load_forma
         assert (identify_with(tmp_path, load_format) != before) == (name in loaded), name
 
 
-def test_revision_stays_that_of_released_versions_if_only_model_safetensors_is_loaded(tmp_path):
+def test_revision_is_that_of_the_reference_engine_if_only_model_safetensors_is_loaded(tmp_path):
     released = fingerprint(write(tmp_path, {"config.json": b"{}", "model.safetensors": weights(1)}), "float16").revision
     assert identify(tmp_path) == released
     index = b'{"weight_map": {"w": "model.safetensors"}}'
@@ -141,4 +144,20 @@ def test_checkpoint_in_an_object_store_is_identified_by_content(tmp_path, monkey
     write(tmp_path, {"config.json": b"{}"})
     first, copy, trained = (identify(tmp_path, model_weights=f"s3://models/{name}") for name in ("a", "copy/", "trained"))
     assert first == copy != trained
-    assert Checkpoints(engine_config(model=str(tmp_path), model_weights="s3://models/none")).initial.origin is Origin.UNKNOWN
+    assert (
+        Checkpoints(engine_config(model=str(tmp_path), model_weights="s3://models/none")).identify_initial().origin
+        is Origin.UNKNOWN
+    )
+
+
+@pytest.mark.parametrize(
+    ("connector", "load_format", "is_hashed"),
+    [("KvferryConnector", "auto", True), ("KvferryConnector", "dummy", False), ("NixlConnector", "auto", False)],
+)
+def test_plugin_starts_hashing_the_checkpoint_of_an_engine_that_uses_kvferry(tmp_path, connector, load_format, is_hashed):
+    vllm_config = engine_config(model=str(write(tmp_path, {"config.json": b"{}", "model.safetensors": weights(1)})))
+    vllm_config.load_config.load_format = load_format
+    vllm_config.kv_transfer_config = {"kv_connector": connector}
+    with mock.patch.object(checkpoints, "start_hashing") as start:
+        vllm_plugin._start_hashing()
+    assert [call.args[0]() for call in start.mock_calls] == [[tmp_path / "model.safetensors"]] * is_hashed
