@@ -14,7 +14,8 @@ from contextlib import ExitStack
 from itertools import count
 from typing import Any
 
-from kvferry.errors import KvferryError
+from kvferry.common.protocol.digest import hash_values
+from kvferry.errors import ConfigError, KvferryError
 from kvferry.workers.client import Client
 from kvferry.workers.store_adapters import ProblemLog, find_socket_dir, wait_for_store
 
@@ -29,7 +30,7 @@ _Completion = tuple[int, bool, str, list[bool] | None]
 
 
 class _ChunkClient(Client):
-    """A client for LMCache's chunks, whose keys are content hashes, so that a stored value is never stale."""
+    """A client for LMCache's chunks, whose keys hash their tokens and weights, so that a stored value is never stale."""
 
     def __init__(self, address: str, **options: Any) -> None:
         super().__init__(None, address, **options)
@@ -42,13 +43,19 @@ class KvferryAdapter:
     Args:
         socket_dir: The sidecar's ``--socket-dir``. By default, ``KVFERRY_SOCKET_DIR`` or else the sidecar's default.
         retention_seconds: How long each stored or loaded chunk is protected from eviction.
-        options: Arguments of :class:`kvferry.Client`.
+        options: Arguments of :class:`kvferry.Client`. ``weight_version`` is required, and only equal ones share chunks.
 
     Raises:
         KvferryError: An argument is invalid, or the sidecar cannot store values. A missing sidecar is only logged.
     """
 
     def __init__(self, socket_dir: str = "", retention_seconds: float = 0.0, **options: Any) -> None:
+        if options.get("weight_version") in (None, ""):
+            raise ConfigError(
+                'the adapter_params of KvferryAdapter have no "weight_version"',
+                why="LMCache's keys name the model but not its weights, so new weights would hit the KV of earlier ones",
+                hint='Add a name that you change with the weights, such as "weight_version": "run-7/step-200".',
+            )
         address = socket_dir or find_socket_dir()
         self._retention = retention_seconds
         self._lock = threading.Lock()
@@ -64,6 +71,7 @@ class KvferryAdapter:
             self._client = stack.enter_context(
                 _ChunkClient(address, **{"value_block_bytes": "256KiB", "timeout": 10.0, **options})
             )
+            self._key_prefix = hash_values(self._client.weight_version)
             wait_for_store(self._client, self._problems, retention_seconds)
             self._resources = stack.pop_all()
 
@@ -73,7 +81,7 @@ class KvferryAdapter:
 
     def submit_batch_set(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
         def store() -> list[bool]:
-            chunks = dict(zip(keys, views, strict=True))
+            chunks = dict(zip(self._qualify(keys), views, strict=True))
             self._client.put_values(list(chunks), list(chunks.values()), retention_seconds=self._retention)
             return [True] * len(keys)
 
@@ -81,17 +89,20 @@ class KvferryAdapter:
 
     def submit_batch_get(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
         def load() -> list[bool]:
-            sizes = self._client.get_values_into(keys, views, retention_seconds=self._retention)
+            sizes = self._client.get_values_into(self._qualify(keys), views, retention_seconds=self._retention)
             return [size == view.nbytes for size, view in zip(sizes, views, strict=True)]
 
         return self._submit(self._readers, load)
 
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
-        return self._submit(self._readers, lambda: [size is not None for size in self._client.lookup_values(keys)])
+        def look_up() -> list[bool]:
+            return [size is not None for size in self._client.lookup_values(self._qualify(keys))]
+
+        return self._submit(self._readers, look_up)
 
     def submit_batch_delete(self, keys: Sequence[str]) -> int:
         def delete() -> list[bool]:
-            self._client.delete_values(keys)
+            self._client.delete_values(self._qualify(keys))
             # Every delete is reported as a success. LMCache would otherwise count a chunk that the sidecar has evicted as stored
             # forever.
             return [True] * len(keys)
@@ -109,6 +120,10 @@ class KvferryAdapter:
     def close(self) -> None:
         """Abort all batches, and return once none accesses LMCache's memory."""
         self._resources.close()
+
+    def _qualify(self, keys: Sequence[str]) -> list[str]:
+        """Return the store's keys for LMCache's, which do not identify the weights."""
+        return [self._key_prefix + key for key in keys]
 
     def _submit(self, threads: ThreadPoolExecutor, work: Callable[[], list[bool]]) -> int:
         number = next(self._numbers)

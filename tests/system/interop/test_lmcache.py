@@ -31,9 +31,9 @@ def compute(key):
 class Cache:
     """One LMCache server's storage."""
 
-    def __init__(self, sidecar):
+    def __init__(self, sidecar, weight_version="step-1"):
         adapter = {"type": "native_plugin", "module_path": "kvferry.workers.lmcache", "class_name": "KvferryAdapter"}
-        adapter["adapter_params"] = {"socket_dir": str(sidecar.path)}
+        adapter["adapter_params"] = {"socket_dir": str(sidecar.path), "weight_version": weight_version}
         flags = ["--l1-size-gb=0.02", "--no-l1-use-lazy", "--eviction-policy=LRU", f"--l2-adapter={json.dumps(adapter)}"]
         settings = config.parse_args(flags)
         settings.l1_manager_config.memory_config.shm_name = ""  # The default is one name for the whole process.
@@ -71,8 +71,8 @@ def sidecar(start_sidecar):
 def start_cache(sidecar):
     with ExitStack() as stack:
 
-        def start():
-            cache = Cache(sidecar)
+        def start(**options):
+            cache = Cache(sidecar, **options)
             stack.callback(cache.manager.close)
             return cache
 
@@ -86,6 +86,7 @@ def test_new_server_loads_what_a_closed_one_stored(sidecar, start_cache):
     second = start_cache()
     assert second.load(list_keys(1, 2, 3, 4)) == 3
     assert second.load(list_keys(1, 2, 3, salt="tenant")) == 0
+    assert start_cache(weight_version="step-2").load(list_keys(1, 2, 3)) == 0
 
 
 def test_delete_is_visible_to_another_lmcache_server_on_the_same_sidecar(start_cache):
