@@ -77,6 +77,10 @@ class SglangBackend(ProxyBackend[Monitor]):
             return adapter or base
         return super().resolve_model("" if name == "default" else name)
 
+    def find_base_model(self, name: str) -> str | None:
+        """Return the model of which ``name`` is an adapter, or None if it is no adapter."""
+        return next((each.instance.models[0] for each in self.monitors.values() if name in each.adapters), None)
+
     async def resolve_unlisted(self, name: str, headers: Mapping[str, str]) -> str:
         """Return the fleet's only model for a name that has never been served, because SGLang accepts any. Else return ``name``.
 

@@ -24,15 +24,14 @@ async def refine(backend: SglangBackend, demand: Demand, call: Call) -> Demand:
     if not isinstance(call.body.get("cache_salt") or "", str):
         return demand
     path, body = _translate(call.path, call.body)
-    model = demand.model if _selects_adapter(call) else _find_base_model(backend, demand.model)
-    found = await backend.prefixes.search(replace(demand, model=model), body, call.headers, path=path)
+    found = await backend.prefixes.search(demand, body, call.headers, path=path)
     if found is None:
         return demand
     exact = found[0]
     hits = dict(exact.hit_ratios)
     for name, ratio in demand.hit_ratios.items():
         hits[name] = max(ratio, hits.get(name, 0.0))
-    return replace(exact, model=demand.model, hit_ratios=hits)
+    return replace(exact, hit_ratios=hits)
 
 
 def expect_stored(backend: SglangBackend, demand: Demand) -> Demand:
@@ -77,15 +76,6 @@ def _get_store(backend: SglangBackend, name: str) -> _Store | None:
     layout = node.worker.layout
     token_bytes = layout.tp_size * layout.block_bytes / layout.block_tokens
     return _Store(node.worker.fingerprint, node.key_salt, layout.block_tokens, token_bytes)
-
-
-def _selects_adapter(call: Call) -> bool:
-    """SGLang 1.0.1 runs the base model for an adapter's bare name, and for any adapter on the Responses API."""
-    return call.path != "/v1/responses" and bool(call.body.get("lora_path") or ":" in str(call.body.get("model")))
-
-
-def _find_base_model(backend: SglangBackend, name: str) -> str:
-    return next((each.instance.models[0] for each in backend.monitors.values() if name in each.adapters), name)
 
 
 def _translate(path: str, body: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:

@@ -20,6 +20,7 @@ from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.backends.proxy.stream_errors import ServerError
 from kvferry.router.backends.sglang import bodies, errors, named_ranks, prefixes, token_outputs
+from kvferry.router.backends.sglang.adapters import select_adapter
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
 from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
@@ -183,6 +184,9 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._decode_body: Outgoing = b""
         self._is_answered = False
         self._revisited = request.visited.intersection(pair.key)
+        is_base_model = request.model in self._monitors[self._decode].cache.models
+        if not is_base_model and (base := backend.find_base_model(request.model)):
+            self._body = select_adapter(self._call.path, self._body, base, request.model)
 
     async def prefill(self) -> None:
         body, self._decode_body = self._build_bodies()
@@ -224,9 +228,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             _, self._decode_body = self._build_bodies()
         try:
             with _attribute_to_pair():
-                return await self._relay_decode(
-                    None if self._call.method == "GET" else self._decode_body or splice(self._call.body)
-                )
+                return await self._relay_decode(None if self._call.method == "GET" else self._decode_body or splice(self._body))
         except PeerUnavailableError as error:
             if error.where.stage is not Stage.HANDOFF or self._prefilled is None or self._is_answered:
                 raise

@@ -76,7 +76,8 @@ def rig(servers, model):
         router=router,
     )
     servers.verify_fleet(prefill, decode)
-    return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), pair=Pair(prefill, decode), old=old, new=new, root=root)
+    pair = Pair(prefill.wait(), decode.wait())
+    return SimpleNamespace(prefill=prefill, decode=decode, pair=pair, router=router, old=old, new=new, root=root)
 
 
 def count_hits(rig, name, adapter, prompt):
@@ -176,6 +177,25 @@ def test_adapter_that_a_router_has_loaded_is_restored_by_its_successor(rig, serv
     assert call("/unload_lora_adapter").json()["success"]
     assert not is_listed()
     router.kill()
+
+
+def test_router_runs_the_adapter_for_its_bare_name(rig):
+    def complete(path, model, **fields):
+        return http.post(rig.router.url + path, json={"model": model, "temperature": 0, "max_tokens": 8, **fields})
+
+    prompt = make_prompt("bare", 40)
+    messages = [{"role": "user", "content": "Hello"}]
+    wait_until(lambda: rig.router.generate(prompt, lora_path="fixed").is_success, "the router serves the adapter")
+    base = rig.decode.get("/v1/models").json()["data"][0]["id"]
+    rig.old.check(prompt, rig.router.generate(prompt, model="fixed"))
+    for path, output, fields in [
+        ("/v1/completions", "choices", {"prompt": prompt}),
+        ("/v1/chat/completions", "choices", {"messages": messages}),
+        ("/v1/messages", "content", {"messages": messages}),
+    ]:
+        bare, qualified, plain = (complete(path, model, **fields).json()[output] for model in ("fixed", f"{base}:fixed", base))
+        assert bare == qualified != plain, path
+    assert complete("/v1/responses", "fixed", input="Hello").status_code == 400
 
 
 def test_retracted_request_does_not_continue_on_another_adapter(rig, tmp_path):

@@ -217,19 +217,33 @@ async def test_requests_share_kv_only_within_one_prefix_cache(num_ranks, info, s
         assert kv.shares_prefixes == shares_prefixes
 
 
-async def test_prefix_lookup_uses_the_lora_adapter_only_if_sglang_would_apply_it():
+async def test_every_spelling_of_an_adapter_selects_it_or_is_refused():
+    chat = "/v1/chat/completions"
+    # The route, the client's fields, and the model and lora_path that the instances get.
     cases = [
-        ("/v1/chat/completions", {"model": "tiny:tuned"}, "tuned"),
-        ("/generate", {"lora_path": "tuned"}, "tuned"),
-        ("/v1/chat/completions", {"model": "tuned"}, "tiny"),
-        ("/v1/responses", {"model": "tiny:tuned"}, "tiny"),
+        (chat, {"model": "tuned"}, ("tuned", "tuned")),
+        (chat, {"model": "tiny:tuned"}, ("tiny:tuned", "tuned")),
+        (chat, {"model": "team:tuned"}, ("tiny:team:tuned", None)),
+        (chat, {"model": "tiny"}, ("tiny", None)),
+        ("/v1/completions", {"model": "tuned", "prompt": "a"}, ("tuned", "tuned")),
+        ("/generate", {"lora_path": "tuned"}, (None, "tuned")),
+        ("/generate", {"model": "tiny:tuned"}, ("tiny:tuned", "tuned")),
+        ("/v1/messages", {"model": "tuned"}, ("tiny:tuned", None)),
+        ("/v1/score", {"model": "tuned"}, ("tiny:tuned", None)),
     ]
-    models = {"data": [{"id": "tiny"}, {"id": "tuned", "parent": "tiny"}]}
-    async with serve_pair(prefill_info=models) as (cluster, _, decode):
+    models = {"data": [{"id": "tiny"}, {"id": "tuned", "parent": "tiny"}, {"id": "team:tuned", "parent": "tiny"}]}
+    async with serve_pair(prefill_info=models) as (cluster, prefill, decode):
         decode.info |= models
         backend = cluster.router.backend.sglang
         await eventually(lambda: all(each.adapters for each in backend.monitors.values()), "both list the adapter", 60)
         with mock.patch.object(backend.prefixes, "search", wraps=backend.prefixes.search) as search:
-            for path, body, expected in cases:
-                (await cluster.http.post(path, json=body)).raise_for_status()
-                assert search.call_args.args[0].model == expected
+            (await cluster.http.post(chat, json={"model": "tuned"})).raise_for_status()
+            assert search.call_args.args[0].model == "tuned"
+        for path, body, expected in cases:
+            prefill.bodies.clear()
+            decode.bodies.clear()
+            (await cluster.http.post(path, json=body)).raise_for_status()
+            assert {(each.get("model"), each.get("lora_path")) for each in prefill.bodies + decode.bodies} == {expected}
+        for path, model in [("/v1/responses", "tuned"), ("/v1/responses", "tiny:tuned"), ("/v1/rerank", "tuned")]:
+            refused = await cluster.http.post(path, json={"model": model})
+            assert (refused.status_code, refused.json()["error"]["param"]) == (400, "model")
