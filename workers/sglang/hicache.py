@@ -2,11 +2,12 @@
 
 SGLang's page keys hash the tokens, the cache salt and ``extra_key``, to which kvferry adds a hash of the LoRA adapter. The
 store's keys also hash the model, its weight version, the rank's shard and the page format. For a host pool that may hold a draft
-model's layers, they hash the draft model too. Any failure is a cache miss.
+model's layers, they hash the draft model too. Any failure is a cache miss. Pages with NaN or infinity are not stored.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -23,14 +24,17 @@ from kvferry.workers.features import report_off, report_on
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
 from kvferry.workers.sglang.features import get_features, require_core
 from kvferry.workers.sglang.features.places import Place
-from kvferry.workers.sglang.identity.weights import describe_draft, get_identity
+from kvferry.workers.sglang.identity.weights import describe_draft, get_identity, get_kv_cache_dtype
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 from kvferry.workers.sglang.store.extra_pools import ExtraPool
+from kvferry.workers.sglang.store.floats import FloatPages
 from kvferry.workers.sglang.store.formats import KVFormat, count_host_ranks, share_by_rank, share_host_pool
 from kvferry.workers.sglang.store.host_pool import KVPages, list_pages, view_host_pool
 from kvferry.workers.sglang.store.window_ends import find_window_ends
 
 __all__ = ["KvferryStorage"]
+
+log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 10.0
 _ATTACH_SECONDS = 120.0
@@ -58,6 +62,7 @@ class KvferryStorage(HiCacheStorage):
         self._num_flushed_updates = self._identity.num_updates
         self._client: PartClient
         self._extras: dict[str, ExtraPool] = {}
+        self._floats: dict[str, FloatPages] = {}
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register HiCache's main host pool, and attach to the sidecar's store.
@@ -72,6 +77,7 @@ class KvferryStorage(HiCacheStorage):
         if self._draft and _may_have_draft_layers(mem_pool_host):
             model = replace(model, dtype=f"{model.dtype}, draft {self._draft}")
         self._format = KVFormat(self._config, mem_pool_host, view_host_pool(mem_pool_host), model)
+        self._floats[_KV] = FloatPages(mem_pool_host, get_kv_cache_dtype())
         intercept(self.mem_pool_host, "clear", self._flush)
         config = self._config
         num_ranks = count_host_ranks(self._config)
@@ -95,6 +101,7 @@ class KvferryStorage(HiCacheStorage):
         require_core(Place.HYBRID_STORE)
         name = str(host_pool_name)
         self._extras[name] = ExtraPool(self._client, self._config, name, host_pool, self._num_joint_ranks, self._draft)
+        self._floats[name] = FloatPages(host_pool, get_kv_cache_dtype())
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -106,7 +113,9 @@ class KvferryStorage(HiCacheStorage):
         return self._copy(partial(self._client.read, converts=True), keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: object = None) -> list[bool]:
-        return self._copy(partial(self._client.write, share=self._share), keys, host_indices)
+        storable, indices = self._select_storable(_KV, keys, host_indices)
+        results = self._copy(partial(self._client.write, share=self._share), storable, indices)
+        return results + [False] * (len(keys) - len(storable))
 
     def batch_exists_v2(self, keys: list[str], pool_transfers: Sequence[Any] | None = None, extra_info: object = None) -> Any:
         """Look up a prefix for a model with several HiCache host pools, such as one for KV and one for recurrent states.
@@ -209,6 +218,19 @@ class KvferryStorage(HiCacheStorage):
         clear()
         self._num_flushed_updates = self._identity.num_updates
 
+    def _select_storable(self, name: str, keys: list[str], host_indices: Any) -> tuple[list[str], Any]:
+        """Return the keys and token slots of a host pool's leading pages that may enter the store."""
+        if not keys or host_indices is None or not self._can_check_pages():
+            return [], None
+        num_finite = self._floats[name].count_finite(keys, host_indices)
+        if num_finite < len(keys):
+            log.warning("%d pages of the host pool %s are not stored, because of NaN or infinity", len(keys) - num_finite, name)
+        return keys[:num_finite], host_indices[: len(host_indices) // len(keys) * num_finite]
+
+    def _can_check_pages(self) -> bool:
+        """Return whether NaNs would be noticed, either in the pages themselves or in the logits of their request."""
+        return all(each.is_readable for each in self._floats.values()) or _has_nan_recovery()
+
     def _copy(self, method: Callable[[list[str], KVPages], int], keys: list[str], host_indices: Any) -> list[bool]:
         if not keys:
             return []
@@ -222,8 +244,12 @@ class KvferryStorage(HiCacheStorage):
     def _copy_extra(self, transfer: Any, *, is_write: bool) -> list[bool]:
         keys = transfer.keys or []
         pool = self._extras[transfer.name]
-        has_pages = keys and transfer.host_indices is not None
-        num_copied = self._count(partial(pool.put if is_write else pool.get, keys, transfer.host_indices)) if has_pages else 0
+        chosen = keys
+        indices = transfer.host_indices
+        if is_write:
+            chosen, indices = self._select_storable(str(transfer.name), keys, indices)
+        has_pages = chosen and indices is not None
+        num_copied = self._count(partial(pool.put if is_write else pool.get, chosen, indices)) if has_pages else 0
         return [index < num_copied for index in range(len(keys))]
 
     def _count(self, call: Callable[[], int]) -> int:
@@ -238,7 +264,10 @@ class KvferryStorage(HiCacheStorage):
         except KvferryError as error:
             self._report(str(error))
             return 0
-        report_on(OptionalFeature.STORE)
+        if self._can_check_pages():
+            report_on(OptionalFeature.STORE)
+        else:
+            report_off(OptionalFeature.STORE, "only nan_recovery could find NaNs in this KV format, so no page is stored")
         return count
 
     def _report(self, problem: str) -> None:
@@ -248,6 +277,10 @@ class KvferryStorage(HiCacheStorage):
 @cache
 def _start_features() -> None:
     get_features().start(Place.STORE, None)
+
+
+def _has_nan_recovery() -> bool:
+    return get_features().is_on(OptionalFeature.NAN_RECOVERY)
 
 
 def _may_have_draft_layers(pool: Any) -> bool:

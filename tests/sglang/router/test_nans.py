@@ -31,7 +31,7 @@ def servers(tmp_path, model):
 @pytest.mark.parametrize(("mode", "fault"), [("prefill", "NaN on prefill"), ("both", "NaN on null")], ids=["roles", "pool"])
 def test_nans_cost_only_their_own_prompt(servers, mode, fault):
     router = servers.start_router("router", f"--admin-key={verify.ADMIN_KEY}")
-    options = {"router": router, "overlaps": True, **servers.audit_options}
+    options = {"router": router, "overlaps": True, "KVFERRY_TEST_STORES_NANS": "1", **servers.audit_options}
     prefill = servers.start_instance("prefill", mode, f"--chunked-prefill-size={CHUNK}", has_store=True, **options)
     if mode == "prefill":
         servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", **options).wait()
@@ -66,3 +66,18 @@ def test_nans_cost_only_their_own_prompt(servers, mode, fault):
     flush(prefill)
     assert count_cached(router, bystander) >= len(system) + 32
     assert not verify.call(router.url, "ListOperations").get("operations")
+
+
+@pytest.mark.parametrize("options", [{"pp_size": 2}, {"overlaps": True}], ids=["stages", "earlier chunk"])
+def test_pages_with_nans_do_not_enter_the_store(servers, options):
+    flags = [f"--chunked-prefill-size={CHUNK}"]
+    server = servers.start_instance("s", "both", *flags, has_store=True, **options, **servers.audit_options).wait()
+    prompt = [*draw("system", CHUNK), MARK, *draw("question", 2 * CHUNK)]
+    expected = read_tokens(server.generate(prompt, cache_salt="reference"))
+    with servers.planting(when="NaN on null", token=MARK):
+        assert read_tokens(server.generate(prompt)) != expected
+    flush(server)
+    server.kill()
+    response = server.start().wait().generate(prompt)
+    assert read_tokens(response) == expected
+    assert response.json()["meta_info"]["cached_tokens_details"]["storage"] == CHUNK

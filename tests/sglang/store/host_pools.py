@@ -115,6 +115,11 @@ class Rank:
             for owner, memory in self._view(name, page):
                 memory[:] = _draw(name, key, owner, memory.shape)
 
+    def spoil(self, name, page):
+        """Make the last value of a page NaN."""
+        _, memory = self._view(name, page)[-1]
+        memory[(-1,) * (memory.ndim - 1)][-4:] = 0xFF
+
     def check(self, name, pages, keys):
         """Require the content of ``keys`` in ``pages``, and zeros in all others."""
         expected = dict(zip(pages, keys, strict=True))
@@ -159,4 +164,5 @@ class Rank:
 
 
 def _draw(name, key, owner, shape):
-    return np.random.default_rng(zlib.crc32(f"{name} {key} {owner}".encode())).integers(1, 256, shape, np.uint8)
+    """Return bytes that are finite in every floating-point format."""
+    return np.random.default_rng(zlib.crc32(f"{name} {key} {owner}".encode())).integers(1, 0x7C, shape, np.uint8)

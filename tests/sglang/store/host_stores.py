@@ -50,7 +50,7 @@ RELEASED = {
 
 
 @contextmanager
-def serve(model, layout, tp_size, *socket_dirs):
+def serve(model, layout, tp_size, *socket_dirs, has_nan_recovery=True):
     """Yield the ranks of a server with a host for each sidecar, each with a ``backend``."""
     from kvferry.keys import Fingerprint
 
@@ -64,6 +64,8 @@ def serve(model, layout, tp_size, *socket_dirs):
         for rank in ranks:
             replaced = {
                 "get_identity": lambda: identity,
+                "get_kv_cache_dtype": lambda: "auto",
+                "_has_nan_recovery": lambda: has_nan_recovery,
                 "get_parallel": lambda rank=rank: rank.parallel,
                 "count_model_heads": lambda is_window: HEADS["swa" if is_window else "kv"],
                 "read_conv_sections": lambda rank=rank: rank.pools["mamba"].sections,
@@ -177,6 +179,26 @@ def check_drafts(folder, socket_dir):
         assert not rank.backend.batch_exists(KEYS)
 
 
+def check_nans(socket_dir):
+    """Without nan_recovery, the store gets only the pages before a NaN, and nothing in a format that it cannot check."""
+    for model in ("heads", "latent", "unequal K and V", "gated delta net"):
+        with serve(model, "page_first_direct", 1, socket_dir, has_nan_recovery=False) as [rank]:
+            keys = [f"spoiled-{key}" for key in KEYS[:3]]
+            for name in rank.pools:
+                rank.fill(name, WRITTEN, keys)
+                rank.spoil(name, WRITTEN[1])
+            results = rank.backend.batch_set_v2(list_transfers(rank, WRITTEN, keys))
+            results["kv"] = rank.backend.batch_set_v1(keys, rank.list_slots("kv", WRITTEN))
+            assert results == {name: [True, False, False] for name in rank.pools}, model
+            assert rank.backend.batch_exists(keys) == 1
+    for model in ("DSA", "DeepSeek V4"):
+        with serve(model, "page_first_direct", 1, socket_dir, has_nan_recovery=False) as [rank]:
+            results = rank.backend.batch_set_v2(list_transfers(rank, WRITTEN, keys))
+            results["kv"] = rank.backend.batch_set_v1(keys, rank.list_slots("kv", WRITTEN))
+            assert not any(map(any, results.values())), model
+            assert rank.backend.batch_exists(keys) == 0
+
+
 def check_hosts(socket_dirs):
     """Each of two hosts stores half of the heads, which a single rank cannot use."""
     with serve("sliding windows", "page_first", 4, *socket_dirs) as ranks:
@@ -282,6 +304,7 @@ def main(folder, python):
         run("two hosts", check_hosts, socket_dirs)
         run("drafts", check_drafts, folder, socket_dirs[0])
         run("dtypes", check_dtypes, socket_dirs[0])
+        run("NaNs", check_nans, socket_dirs[0])
         for (model, layout), sizes in zip(CASES, cycle(SIZES)):
             run(f"{model}, {layout}, {sizes}", check_model, model, layout, sizes, socket_dirs[0])
     print(json.dumps(results | {"known": sorted(import_module("kvferry.workers.sglang.store.formats").POOLS)}))

@@ -117,6 +117,7 @@ def _run_with_nans(run, scheduler, *args, **kwargs):
             _ended.add(fault["id"])
         return output.masked_fill(is_hit[:, None], torch.nan)
 
+    # A later pipeline stage never calls its placeholder for the embeddings.
     with scheduler.tp_worker.model_runner.model.model.embed_tokens.register_forward_hook(spoil):
         return run(scheduler, *args, **kwargs)
 
@@ -147,3 +148,7 @@ def install():
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler._set_or_validate_priority", _admit_or_shed, HookType.AROUND)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler.run_batch", _run_with_nans, HookType.AROUND)
     HookRegistry.apply_hooks()
+    if os.environ.get("KVFERRY_TEST_STORES_NANS"):  # as for a KV format that the store cannot check
+        from kvferry.workers.sglang.store.floats import FloatPages
+
+        FloatPages.count_finite = lambda _, keys, host_indices: len(keys)

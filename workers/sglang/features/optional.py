@@ -244,7 +244,8 @@ _WITHDRAWAL = Feature(
 
 _NAN_RECOVERY = Feature(
     OptionalFeature.NAN_RECOVERY,
-    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached and stored like any other.",
+    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) stays in the instance's own cache. KV in a format that the "
+    "store cannot check is not stored.",
     parts=(
         Part(
             Place.SCHEDULER,
