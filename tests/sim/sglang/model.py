@@ -9,6 +9,8 @@ from sglang.srt.runtime_context import get_parallel, get_serving
 
 from tests.sim.sglang.plan import MAX_OUTPUT_TOKENS
 
+_FINITE_BITS = 0xBF  # Without the exponent's highest bit, bytes are finite in every float format, so the store accepts them.
+
 
 @lru_cache(256)
 def continue_prompt(prompt, version):
@@ -56,7 +58,7 @@ class Model:
         """Invert the bits of the KV in ``slots``, in the layers with full attention."""
         for layer, is_window in self._list_layers().items():
             for cache in () if is_window else self._list_caches(layer):
-                cache.view(torch.uint8)[slots] ^= 255
+                cache.view(torch.uint8)[slots] ^= _FINITE_BITS
 
     def _list_layers(self):
         """Return whether each attention layer has a sliding window."""
@@ -79,6 +81,7 @@ class Model:
                 heads = torch.arange(cache.shape[1])[:, None] + first_head
                 columns = torch.arange(cache.shape[2])
                 right = ((hashes[first:, None, None] >> columns % 4 * 8) + 16 * layer + 8 * kind + heads + columns).byte()
+                right &= _FINITE_BITS
                 if not torch.equal(cache[places[: start - first]], right[: start - first]):
                     yield f"wrong KV in layer {layer}"
                 cache[places[start - first :]] = right[start - first :]
