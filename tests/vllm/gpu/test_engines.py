@@ -216,7 +216,7 @@ async def check_verify(router):
 
 
 async def check_weight_update(router, instance, folder):
-    prompt = draw(NUM_STORED + 1)
+    prompt = draw(NUM_NEW)
     old = await answer(router, prompt)
     checkpoint = write_model(folder / "update", 2, seed=1)
     command = "-m", "kvferry.cli", "weights", "second", f"--checkpoint={checkpoint}", f"--router={router.http.base_url}"

@@ -18,6 +18,7 @@ _STREAM_TOKENS = 1_500 if HAS_GPU else 300
 _CACHE_TOKENS = 120_000
 _STORE_TOKENS = 190_000 if HAS_GPU else 50_000
 _SETTLE_SECONDS = 0.03
+_MAX_PINNING_SECONDS = 40
 
 
 async def measure(folder, shape, client, samples, num_rounds):
@@ -33,14 +34,24 @@ async def measure(folder, shape, client, samples, num_rounds):
     async with contextlib.AsyncExitStack() as stack:
         engines = {name: await launch_engine(stack, folder, name, shape, each, _CACHE_TOKENS) for name, each in transfers.items()}
         await asyncio.gather(*map(wait_until_healthy, engines.values()))
-        while HAS_GPU and not _count_pinnings(engines["kvferry"]):
-            await client.generate(engines["kvferry"], [0])
-            await asyncio.sleep(0.2)
+        if HAS_GPU:
+            await _wait_until_pinned(engines["kvferry"], client)
         await _time_hits(engines, client, samples, num_rounds)
         for _, name in product(range(num_rounds), engines):
             await _time_steps(engines[name], client, samples, name)
         if HAS_GPU:
             await _time_steps_while_pinning(engines["kvferry"], client, samples)
+
+
+async def _wait_until_pinned(engine, client):
+    """vLLM's connectors pin their memory before the engine serves, and kvferry does so in the background."""
+    deadline = time.monotonic() + _MAX_PINNING_SECONDS
+    while not _count_pinnings(engine):
+        if time.monotonic() > deadline:
+            print(f"kvferry has not pinned its whole store; see {engine.log}")
+            return
+        await client.generate(engine, [0])
+        await asyncio.sleep(0.2)
 
 
 async def _time_hits(engines, client, samples, num_rounds):
@@ -95,7 +106,7 @@ async def _time_steps_while_pinning(engine, client, samples):
     children = psutil.Process(engine.process.pid).children(recursive=True)
     [*_, sidecar] = [each for each in children if "daemon" in each.cmdline()]
     sidecar.kill()
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(_MAX_PINNING_SECONDS):
         while _count_pinnings(engine, "pinning") == num_pinnings:
             await client.generate(engine, [0])
             await asyncio.sleep(0.05)
