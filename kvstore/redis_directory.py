@@ -32,7 +32,9 @@ from kvferry.kvstore.directory.redis_check import can_cross_slots
 from kvferry.kvstore.directory.redis_link import RedisLink, RedisRefusedError, Script
 from kvferry.kvstore.directory.redis_nodes import (
     ANNOUNCE,
+    ANNOUNCE_KEYS,
     FIND_RELEASED,
+    IS_COMPLETE,
     KEYS,
     PROBE_KEYS,
     PRUNE,
@@ -120,7 +122,7 @@ class RedisDirectory:
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
         """Register a node. Announcements in the same iteration of the event loop are sent to Redis together."""
-        script = Script(ANNOUNCE, KEYS, (format_member(node.address), node_to_json(node), round(ttl_seconds * 1000)))
+        script = Script(ANNOUNCE, ANNOUNCE_KEYS, (format_member(node.address), node_to_json(node), round(ttl_seconds * 1000)))
         was_sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._announcements.append((script, was_sent))
         if len(self._announcements) == 1:
@@ -155,6 +157,10 @@ class RedisDirectory:
         listing = await self._nodes.list_nodes()
         self.epoch = self._nodes.epoch
         return listing
+
+    async def is_complete(self) -> bool:
+        [result] = await self._run(Script(IS_COMPLETE, ANNOUNCE_KEYS))
+        return bool(result)
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return a digest of all keys that Redis has for it.

@@ -375,7 +375,9 @@ class TierErasure(_message.Message):
     """The blocks of memory that the tier has yet to examine or zero, as far as it knows."""
     @_builtins.property
     def stored_weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For an erase of weights, the digests of all weights of which the tier still has blocks."""
+        """For an erase of weights, the digests of all weights of which the tier still has blocks. For an erase of a tenant, of those
+        that have blocks without a tenant.
+        """
 
     def __init__(
         self,
@@ -405,12 +407,20 @@ class EraseScopeResponse(_message.Message):
     STAMP_FIELD_NUMBER: _builtins.int
     TIERS_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
+    REACHED_FIELD_NUMBER: _builtins.int
+    LISTING_ERROR_FIELD_NUMBER: _builtins.int
     stamp: _builtins.int
+    listing_error: _builtins.str
+    """Likewise: why the directory could not list all sidecars."""
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierErasure]: ...
     @_builtins.property
     def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of recently seen sidecars that do not respond. They erase the scope when they return."""
+
+    @_builtins.property
+    def reached(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReachedPeer]:
+        """From the sidecar that issues the floor: the peers that it has reached, which the caller may not know yet."""
 
     def __init__(
         self,
@@ -418,14 +428,39 @@ class EraseScopeResponse(_message.Message):
         stamp: _builtins.int = ...,
         tiers: _abc.Iterable[Global___TierErasure] | None = ...,
         absent: _abc.Iterable[_builtins.str] | None = ...,
+        reached: _abc.Iterable[Global___ReachedPeer] | None = ...,
+        listing_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "stamp", b"stamp", "tiers", b"tiers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "listing_error", b"listing_error", "reached", b"reached", "stamp", b"stamp", "tiers", b"tiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EraseScopeResponse: _TypeAlias = EraseScopeResponse  # noqa: Y015
+
+@_typing.final
+class ReachedPeer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CONTROL_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    control: _builtins.str
+    """Its gRPC target."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        control: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReachedPeer: _TypeAlias = ReachedPeer  # noqa: Y015
 
 @_typing.final
 class ListErasesRequest(_message.Message):

@@ -118,8 +118,11 @@ class ListNodesResponse(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Changes whenever an entry does. It is never 0, except in releases up to 0.7."""
+    is_incomplete: _builtins.bool
+    """The directory was empty less than an announcement's TTL ago, so running nodes may be missing."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NodeInfo]:
         """Empty if the caller already has this version."""
@@ -129,10 +132,11 @@ class ListNodesResponse(_message.Message):
         *,
         nodes: _abc.Iterable[_types_pb2.NodeInfo] | None = ...,
         version: _builtins.int = ...,
+        is_incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_incomplete", b"is_incomplete", "nodes", b"nodes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -87,7 +87,9 @@ class DirectoryService:
         nodes = await self.nodes(Empty(), call)
         if nodes is not self._listing.nodes:
             self._listing = Listing(nodes, self._listing.version + 1)
-        return Listing((), known_version) if known_version == self._listing.version else self._listing
+        listing = self._listing
+        changed = () if known_version == listing.version else listing.nodes
+        return Listing(changed, listing.version, is_incomplete=not await self._directory.is_complete())
 
     async def report(self, report: InventoryReport, _: rpc.Call) -> InventoryDigest:
         return await self._directory.report(report)

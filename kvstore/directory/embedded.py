@@ -35,6 +35,12 @@ class Directory(Protocol):
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return all listed nodes, ordered by name and incarnation."""
 
+    async def is_complete(self) -> bool:
+        """Return whether all running nodes have had the time to announce themselves.
+
+        A directory that was empty, as after a restart, is complete once the TTL of its first announcement has passed.
+        """
+
     async def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return a digest of all keys that the directory has for it.
 
@@ -68,6 +74,7 @@ class EmbeddedDirectory:
         self._listing: tuple[NodeInfo, ...] | None = None
         self._placements = Placements()
         self._next_expiry = math.inf  # No announcement expires before this time, so most calls need not scan them.
+        self._complete_at = math.inf
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
         """List ``node`` for the next ``ttl_seconds``. Raises OverloadedError at the node limit."""
@@ -78,6 +85,8 @@ class EmbeddedDirectory:
             raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
         known = self._entries.get(node.address)
         expires = self._clock.now() + ttl_seconds
+        if not self._entries:
+            self._complete_at = expires
         # If a node announces itself again unchanged, keep its old NodeInfo object, so that the router can detect changes with an
         # ``is`` comparison.
         if known is not None and known.node == node:
@@ -100,6 +109,10 @@ class EmbeddedDirectory:
             nodes = [entry.node for entry in self._entries.values()]
             self._listing = tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
         return self._listing
+
+    async def is_complete(self) -> bool:
+        self._forget_expired()
+        return bool(self._entries) and self._clock.now() >= self._complete_at
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return a digest of all keys that the directory has for it.

@@ -43,6 +43,7 @@ KEYS = (
 )
 READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
 PROBE_KEYS = (*KEYS, "{kvferry}:released", "{kvferry}:released:probed")
+ANNOUNCE_KEYS = (*KEYS, "{kvferry}:nodes:incomplete")
 _PROBE = "released?"
 
 # This Lua code removes expired nodes, and runs at the start of every script that accesses the node list. If Redis holds a data
@@ -83,6 +84,7 @@ ANNOUNCE = (
     + """
 local member, text, expires = ARGV[1], ARGV[2], now + ARGV[3]
 local is_new = redis.call('ZREM', expiry, member) == 0
+if is_new and redis.call('ZCARD', logged) == 0 then redis.call('SET', KEYS[9], '', 'PX', math.max(1, ARGV[3])) end
 redis.call('ZADD', expiry, expires, member)
 redis.call('ZADD', logged, expires, member)
 if is_new or redis.call('HGET', nodes, member) ~= text then
@@ -92,6 +94,7 @@ end
 return is_new and 'new'
 """
 )
+IS_COMPLETE = PRUNE + "return redis.call('ZCARD', logged) > 0 and redis.call('EXISTS', KEYS[9]) == 0 and 'complete'"
 WITHDRAW = PRUNE + "forget(ARGV[1])"
 # This script returns whether a client of release 0.7 or earlier uses this Redis. Their routers announce nothing, but each of
 # their calls removes all expired members. So the script adds one that only they remove, and checks once a second whether it is

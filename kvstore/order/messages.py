@@ -71,10 +71,18 @@ class TierErasure:
 
 
 @dataclass(frozen=True, slots=True)
+class ReachedPeer:
+    name: str
+    control: str
+
+
+@dataclass(frozen=True, slots=True)
 class Erasure:
     stamp: int
     tiers: tuple[TierErasure, ...] = ()
     absent: tuple[str, ...] = ()
+    reached: tuple[ReachedPeer, ...] = ()
+    listing_error: str = ""
 
 
 @dataclass(frozen=True, slots=True)

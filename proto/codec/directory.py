@@ -18,16 +18,18 @@ class Listing:
 
     nodes: tuple[NodeInfo, ...] = ()
     version: int = 0
+    is_incomplete: bool = False
 
 
 def _write(listing: Listing) -> directory_pb2.ListNodesResponse:
     message = cast("directory_pb2.ListNodesResponse", messages.NODES.write(listing.nodes))
     message.version = listing.version
+    message.is_incomplete = listing.is_incomplete
     return message
 
 
 def _read(message: directory_pb2.ListNodesResponse) -> Listing:
-    return Listing(messages.NODES.read(message), message.version)
+    return Listing(messages.NODES.read(message), message.version, message.is_incomplete)
 
 
 LIST_CHANGED_NODES: Rpc[int, Listing] = Rpc(

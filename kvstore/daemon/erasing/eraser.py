@@ -98,15 +98,17 @@ class Eraser:
     def report(self, floor: Floor) -> TierErasure:
         scope = floor.scope
         num_unattributed = 0
+        stored = set()
         for (weights, has_tenant), num_blocks in self.left.items():
             lacks_weights = scope.weights and weights == UNKNOWN_WEIGHTS
             lacks_tenant = scope.tenant and not has_tenant and scope.weights in ("", weights)
             if lacks_weights or lacks_tenant:
                 num_unattributed += num_blocks
+            if num_blocks > 0 and (scope.weights or lacks_tenant) and weights != UNKNOWN_WEIGHTS:
+                stored.add(weights)
         is_done = self._swept.get(scope) == floor
         error = self._problem if floor in self._failed else ""
         problem = "" if is_done else error or self.describe_obstacle()
-        stored = {weights for weights, _ in +self.left if scope.weights} - {UNKNOWN_WEIGHTS}
         num_erased = self.num_erased[scope]
         report = TierErasure(self.tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
         return self.amend(floor, report)

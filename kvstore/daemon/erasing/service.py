@@ -17,20 +17,20 @@ from kvferry.common import logs
 from kvferry.common.pacing import pace_slices
 from kvferry.common.waiting import move_on_after
 from kvferry.control import Empty
-from kvferry.errors import NotFoundError, OverloadedError
+from kvferry.errors import KvferryError, NotFoundError, OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
-from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
+from kvferry.kvstore.daemon.membership.announcer import ANNOUNCE_SECONDS, TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import RESPONSE_SECONDS, Storage
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
-from kvferry.kvstore.order.messages import Erase, Erasure, RecentErase, RemovedValues, RemoveValues
+from kvferry.kvstore.order.messages import Erase, Erasure, ReachedPeer, RecentErase, RemovedValues, RemoveValues
 from kvferry.kvstore.order.stamps import SECOND
 from kvferry.kvstore.value_heads import VALUES_MODEL, count_distinct, split_keys
 from kvferry.layout import CROSS_LAYER
@@ -50,6 +50,8 @@ _DISK_SECONDS = 10.0
 _FLUSH_SECONDS = 2.0
 _RETRY_SECONDS = 0.5
 _POLL_SECONDS = 0.02
+_DIRECTORY_SECONDS = 1.0
+_MAX_INCOMPLETE_SECONDS = TTL_SECONDS + 2 * ANNOUNCE_SECONDS
 _RESULT_SECONDS = 60.0
 _RECENT_SECONDS = 7 * 24 * 3600
 _MAX_RECENT = 1024
@@ -105,10 +107,11 @@ class OrderService:
         order = self.order
         scope = request.scope
         await self.exchange.wait_until_current(for_values=False)
+        listing_error = ""
         if not request.is_poll:
             known = order.floors.get(scope)
             if not request.stamp or (known is not None and known.stamp > request.stamp):
-                await self._issue(scope)
+                _, listing_error = await self._issue(scope)
             else:
                 order.add_floor(Floor(scope, request.stamp), max(request.stamp, order.clock.stamp()))
             tenant = None if scope.tenant is None else f"{scope.tenant:016x}"
@@ -119,7 +122,9 @@ class OrderService:
         peers = self.exchange.peers.values()
         present = {peer.name for peer in peers if not peer.error or peer.is_released}
         absent = sorted({peer.name for peer in peers} - present - {self._name})
-        return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
+        tiers = tuple(report(floor) for report in order.reporters)
+        reached = () if request.stamp else tuple(ReachedPeer(peer.name, peer.control) for peer in peers if not peer.error)
+        return Erasure(floor.stamp, tiers, tuple(absent), reached, listing_error)
 
     async def list_erases(self, _request: Empty, _call: rpc.Call) -> tuple[RecentErase, ...]:
         now = self.order.clock.stamp()
@@ -166,7 +171,7 @@ class OrderService:
         Return its floor, and an error message if the peers could not be listed.
         """
         exchange = self.exchange
-        listing_error = await exchange.refresh_peers()
+        listing_error = await self._refresh_all_peers()
         # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
         # so its own must be later than every peer's clock.
         await exchange.send_to(exchange.peers.values())
@@ -174,6 +179,25 @@ class OrderService:
         self.order.add_floor(floor, floor.stamp)
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
         return floor, listing_error
+
+    async def _refresh_all_peers(self) -> str:
+        """List the peers, and wait for those that a restarted directory does not know yet. Return an error message, or ""."""
+        if isinstance(self.directory, EmbeddedDirectory):  # It is this process's own.
+            return await self.exchange.refresh_peers()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _MAX_INCOMPLETE_SECONDS
+        while not (error := await self.exchange.refresh_peers()):
+            # This follows the listing, so that a restart between the two calls is noticed.
+            try:
+                async with asyncio.timeout(_DIRECTORY_SECONDS):
+                    if await self.directory.is_complete():
+                        return ""
+            except (TimeoutError, KvferryError) as failure:
+                return str(failure) or "the call timed out"
+            if loop.time() > deadline:
+                return "it has just restarted"
+            await asyncio.sleep(_RETRY_SECONDS)
+        return error
 
     async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
@@ -211,7 +235,7 @@ class OrderService:
             await exchange.send_to(left)
             if listing_error or any(peer.error for peer in left):
                 await asyncio.sleep(_RETRY_SECONDS)
-                listing_error = await exchange.refresh_peers()
+                listing_error = await self._refresh_all_peers()
         problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
         for peer in left:
             state = "runs an earlier release" if peer.is_released else "does not respond"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Protocol
 
 from kvferry.common.redact import redact
@@ -60,12 +61,10 @@ class GrpcDirectory:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return the live nodes. They are transferred only if any has changed since the last call."""
-        known = self._listing
-        listing = await rpc.call(self._channel, LIST_CHANGED_NODES, known.version, self._call_seconds, self._peer)
-        if known.version and listing.version == known.version:
-            return known.nodes
-        self._listing = listing
-        return listing.nodes
+        return (await self._fetch_listing()).nodes
+
+    async def is_complete(self) -> bool:
+        return not (await self._fetch_listing()).is_incomplete
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         return await rpc.call(self._channel, api.REPORT_INVENTORY, report, self._call_seconds, self._peer)
@@ -80,6 +79,14 @@ class GrpcDirectory:
 
     async def close(self) -> None:
         await self._channel.close()
+
+    async def _fetch_listing(self) -> Listing:
+        known = self._listing
+        listing = await rpc.call(self._channel, LIST_CHANGED_NODES, known.version, self._call_seconds, self._peer)
+        if known.version and listing.version == known.version:
+            return replace(listing, nodes=known.nodes)
+        self._listing = listing
+        return listing
 
 
 def open_directory(target: str) -> ClosableDirectory:

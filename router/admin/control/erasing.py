@@ -12,11 +12,12 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
 from kvferry.keys import Fingerprint, Namespace, get_tenant, namespace_label
-from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import Erase, Erasure, TierErasure
 from kvferry.kvstore.value_heads import VALUES_MODEL
@@ -91,8 +92,10 @@ async def erase(fleet: Fleet, request: pb.EraseCacheRequest, operation: pb.Opera
     what, scopes = _resolve(request, members)
     sidecars = await _erase_scopes(fleet, members, what, scopes, operation)
     _add_notes(operation, scopes, members, sidecars)
+    if scopes[-1].tenant:
+        _report_unknown_weights(operation, what, scopes[-1], members, sidecars)
     _note_engine_caches(operation, fleet, members)
-    if fleet.erase_records is None and not scopes[0].weights:
+    if fleet.erase_records is None and not scopes[-1].weights:
         operation.notes.append(_BYPASSED)
 
 
@@ -107,13 +110,18 @@ async def _erase_scopes(
     reachable_first = sorted(members, key=lambda member: member.error is not None)
     sidecars = [_Sidecar(member.name, member.pools[0].control.partition("#")[0]) for member in reachable_first if member.pools]
     try:
-        stamps = {scope: await _issue(fleet, sidecars, scope) for scope in scopes}
+        issued = {scope: await _issue(fleet, sidecars, scope) for scope in scopes}
     except PeerUnavailableError:
-        await _erase_records(fleet, scopes[0])
+        await _erase_records(fleet, scopes[-1])
         raise
+    stamps = {scope: report.stamp for scope, report in issued.items()}
+    # The issuer has waited for a complete directory, whereas ``members`` may be of one that had just restarted.
+    last = issued[scopes[-1]]
+    names = {sidecar.name for sidecar in sidecars}
+    sidecars += (_Sidecar(peer.name, peer.control) for peer in last.reached if peer.name not in names)
     pause = max(_POLL_SECONDS, len(sidecars) / _POLLS_PER_SECOND)
     async with asyncio.TaskGroup() as group:
-        records = group.create_task(_erase_records(fleet, scopes[0]))
+        records = group.create_task(_erase_records(fleet, scopes[-1]))
         running = {group.create_task(_follow(fleet, sidecar, sidecars, stamps, pause)) for sidecar in sidecars}
         while running:
             _show_progress(operation, f"erasing {what}", sidecars)
@@ -124,6 +132,8 @@ async def _erase_scopes(
         operation.results.add(instance=sidecar.name, num_blocks=num_blocks, error=sidecar.problem)
     if problem := records.result():
         operation.results.add(instance="routers", error=redact(problem))
+    if last.listing_error:
+        operation.results.add(instance="directory", error=f"it cannot list all sidecars ({redact(last.listing_error)})")
     if unfinished := [result.instance for result in operation.results if result.error]:
         operation.error = f"not finished on {_join_some(unfinished)}"
     _show_progress(operation, f"{'partly erased' if unfinished else 'erased'} {what}", sidecars)
@@ -135,7 +145,7 @@ async def _erase_records(fleet: Fleet, scope: Scope) -> str:
 
 
 def _resolve(request: pb.EraseCacheRequest, members: Sequence[Member]) -> tuple[str, list[Scope]]:
-    """Return the request's scopes, and a description that does not reveal its tenant."""
+    """Return the request's scopes, and a description that does not reveal its tenant. A tenant's own scope is the last."""
     if sum(map(bool, (request.tenant, request.no_tenant, request.model, request.weights, request.everything))) != 1:
         raise InvalidRequestError("give exactly one of tenant, no_tenant, model, weights and everything")
     if request.everything:
@@ -144,11 +154,21 @@ def _resolve(request: pb.EraseCacheRequest, members: Sequence[Member]) -> tuple[
         tenant = Namespace(request.tenant)
         if get_tenant(tenant) != tenant:
             raise InvalidRequestError("tenant: one salt cannot be erased alone", hint="Give the name before ~.", field="tenant")
-        return f"tenant {namespace_label(tenant)}" if tenant else "the blocks without a tenant", [Scope(tenant_of(tenant))]
+        if not tenant:
+            return "the blocks without a tenant", [Scope(NO_TENANT)]
+        # SGLang does not tell its HiCache whose request a page belongs to, so any page without a tenant may be this one's.
+        digests = sorted({each.digest() for each in _list_fingerprints(members) if may_have_extras(each)})
+        hicache = [Scope(NO_TENANT, digest) for digest in digests]
+        return f"tenant {namespace_label(tenant)}", [*hicache, Scope(tenant_of(tenant))]
     digests = sorted({each.strip().lower() for each in request.weights} or _find_weights(request.model, members))
     if len(request.weights) > _MAX_WEIGHTS or not all(re.fullmatch("[0-9a-f]{16}", each) for each in digests):
         raise InvalidRequestError(f"weights: must be up to {_MAX_WEIGHTS} digests of 16 hex digits", field="weights")
     return f"weights {_join_some(digests)}", [Scope(weights=digest) for digest in digests]
+
+
+def _list_fingerprints(members: Sequence[Member]) -> list[Fingerprint]:
+    """Return the fingerprint of each pool's blocks, even if its worker has left."""
+    return [pool.last_worker.fingerprint for _, pool in list_pools(members) if pool.last_worker]
 
 
 def _find_weights(model: str, members: Sequence[Member]) -> set[str]:
@@ -166,12 +186,12 @@ def _find_weights(model: str, members: Sequence[Member]) -> set[str]:
     return by_name[model]
 
 
-async def _issue(fleet: Fleet, sidecars: Sequence[_Sidecar], scope: Scope) -> int:
-    """Return the stamp of a new floor, from the first sidecar that can issue one."""
+async def _issue(fleet: Fleet, sidecars: Sequence[_Sidecar], scope: Scope) -> Erasure:
+    """Have the first sidecar that can do so issue a new floor, and return its report."""
     why = "none is known"
     for sidecar in sidecars:
         try:
-            return (await sidecar.call(fleet, Erase(scope))).stamp
+            return await sidecar.call(fleet, Erase(scope))
         except KvferryError as error:
             why = f"{sidecar.name}: {'it runs an earlier release' if isinstance(error, ProtocolError) else error}"
     raise PeerUnavailableError("no sidecar has recorded the erase", why=why, hint="Repeat it once a current sidecar is running.")
@@ -259,24 +279,44 @@ def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequen
             warnings.add(redact(tier.note))
     operation.notes.extend(sorted(warnings - {""}))
     operation.num_blocks_unattributed = unattributed.total()
-    if scopes[0].tenant and not operation.num_blocks_done and not operation.error:
+    if scopes[-1].tenant and not operation.num_blocks_done and not operation.error:
         operation.notes.append(
             "Found no blocks of this tenant. If you expected some, check its name. For the Mooncake API, that is "
             "KVFERRY_MOONCAKE_NAMESPACE, not tenant_id."
         )
-    if unattributed.total() and scopes[0].weights:
+    if unattributed.total() and scopes[-1].weights:
         operation.notes.append(f"Kept {_format_blocks(unattributed)} whose weights their files do not identify.")
     elif unattributed.total():
         operation.notes.append(
-            f"Kept {_format_blocks(unattributed)} without a tenant: of requests that named none, of an earlier release, or of "
-            "SGLang's HiCache. `kvferry blocks erase --no-tenant` erases them."
+            f"Kept {_format_blocks(unattributed)} without a tenant: of requests that named none, or of an earlier release. "
+            "`kvferry blocks erase --no-tenant` erases them."
         )
     served = {pool.worker.fingerprint.digest() for _, pool in list_pools(members) if pool.worker}
-    if scopes[0].weights and (others := stored_weights - served - _VALUE_DIGESTS - {scope.weights for scope in scopes}):
+    if scopes[-1].weights and (others := stored_weights - served - _VALUE_DIGESTS - {scope.weights for scope in scopes}):
         operation.notes.append(
             f"Kept the blocks of weights that no instance serves: {_join_some(sorted(others))}. They may be earlier checkpoints "
             "or formats of the same model, or the data of other models or clients. `kvferry blocks erase --weights` erases them."
         )
+
+
+def _report_unknown_weights(
+    operation: pb.Operation, what: str, scope: Scope, members: Sequence[Member], sidecars: Sequence[_Sidecar]
+) -> None:
+    """Fail the erase of a tenant if blocks without a tenant are left whose engine is unknown, and may have been SGLang.
+
+    They are not erased, because they may also be a client's values.
+    """
+    unknown = set[str]()
+    for sidecar in sidecars:
+        report = sidecar.reports.get(scope)
+        for tier in report.tiers if report else ():
+            unknown.update(tier.stored_weights)
+    unknown -= _VALUE_DIGESTS | {each.digest() for each in _list_fingerprints(members)}
+    if unknown:
+        problem = "no instance serves them, and their blocks without a tenant may be this tenant's pages of SGLang's HiCache"
+        operation.results.add(instance=f"weights {_join_some(sorted(unknown))}", error=problem)
+        operation.error = operation.error or "blocks without a tenant may be this tenant's"
+        _show_progress(operation, f"partly erased {what}", sidecars)
 
 
 def _note_engine_caches(operation: pb.Operation, fleet: Fleet, members: Sequence[Member]) -> None:

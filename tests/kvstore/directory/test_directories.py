@@ -119,6 +119,17 @@ async def test_announced_node_is_listed_with_all_its_fields(fresh: Opened) -> No
     assert await fresh.directory.nodes() == await fresh.other.nodes() == (node("a", worker=None), B)
 
 
+async def test_directory_that_was_empty_is_complete_once_its_first_announcement_could_have_expired(fresh: Opened) -> None:
+    assert not await fresh.directory.is_complete()
+    await fresh.other.announce(A, 0.3)
+    await fresh.other.announce(B, 60)
+    await fresh.let_pass(0.4)
+    assert await fresh.directory.is_complete()
+    await fresh.other.withdraw(B.address)
+    await fresh.other.announce(A, 60)
+    assert not await fresh.directory.is_complete()
+
+
 async def test_later_announcement_replaces_the_nodes_entry_and_renews_its_expiry(fresh: Opened) -> None:
     await fresh.directory.announce(node("a", worker=None), 0.2)
     await fresh.directory.announce(A, 60)

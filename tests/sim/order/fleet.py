@@ -93,6 +93,9 @@ class Directory:
         listed = [each for each in self._fleet.sidecars if each.is_running or now - each.left_at < _TTL_SECONDS]
         return [each.entry for each in listed if not self.is_empty and now >= each.listed_at]
 
+    async def is_complete(self):
+        return True
+
 
 class Sidecar:
     """One host's sidecar, over all its lives. Its files outlive a restart."""

@@ -1,17 +1,20 @@
 """``kvferry blocks erase`` erases what it was given, and describes the rest correctly."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvferry.cli import blocks
 from kvferry.cli.admin_client import RouterApi
 from kvferry.errors import ConfigError
+from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.proto import admin_pb2 as pb
 from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, put
-from tests.workers.conftest import open_mooncake, wait_until  # noqa: F401
+from tests.workers.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -86,3 +89,30 @@ def test_erase_counts_the_blocks_of_a_bucket_once_even_if_several_sidecars_share
     monkeypatch.setattr(Eraser, "report", report)
     _, output = erase([start("a"), start("b")], "--tenant=acme")
     assert "(disk 32, object store 16) without a tenant" in output
+
+
+HICACHE = replace(SPEC, model=Fingerprint("model", "weights", "float16, HiCache page_first"))
+
+
+def test_erase_of_a_tenant_removes_the_hicache_pages_that_name_no_tenant(erase, start):
+    sglang, vllm = start("sglang"), start("vllm")
+    put(sglang, "", spec=HICACHE)
+    put(sglang, "globex", spec=HICACHE)
+    put(vllm, "")
+    wait_until(lambda: sglang.status("store0").disk.blocks == 2 * NUM_BLOCKS)
+    assert erase([sglang, vllm], "--tenant=acme")[0] == 0
+    assert count_hits(sglang, "", spec=HICACHE) == 0
+    assert count_hits(sglang, "globex", spec=HICACHE) == NUM_BLOCKS
+    assert count_hits(vllm, "") == NUM_BLOCKS
+
+
+def test_erase_of_a_tenant_fails_while_blocks_of_an_unknown_engine_name_no_tenant(erase, start):
+    sidecar = start()
+    put(sidecar, "", spec=HICACHE)
+    sidecar.stop()
+    sidecar.start()
+    status, output = erase([sidecar], "--tenant=acme")
+    assert status == 1
+    assert HICACHE.fingerprint.digest() in output
+    assert erase([sidecar], "--no-tenant")[0] == 0
+    assert erase([sidecar], "--tenant=acme")[0] == 0

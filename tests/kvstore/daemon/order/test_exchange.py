@@ -32,6 +32,9 @@ class Fleet:
     async def nodes(self):
         return list(self.members.values())
 
+    async def is_complete(self):
+        return True
+
     async def start(self, name):
         self._num_starts += 1
         address = NodeAddress(name, str(self._num_starts))
