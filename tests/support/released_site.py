@@ -33,4 +33,5 @@ def _accept_any_lock(condition, lock=None):
 for module, constants in _CONSTANTS.items():
     vars(module).update(constants)
 vars(os).setdefault("memfd_create", _create_memfd)
-threading.Condition.__init__ = _accept_any_lock
+if hasattr(threading.RLock(), "locked"):  # The engines have an older Python.
+    threading.Condition.__init__ = _accept_any_lock
