@@ -40,6 +40,7 @@ async def fleet(tmp_path_factory):
     folder = tmp_path_factory.mktemp("verify")
     model = tiny_llama(folder / "model", head_dim=32)
     checkout = released.check_out(folder / "released", "4d4d3033")
+    released.backport_checkpoint_digest(folder / "released")
     async with contextlib.AsyncExitStack() as stack:
         redis = RedisServer(folder)
         stack.callback(redis.kill)

@@ -16,12 +16,15 @@ from tests.vllm.support.servers import kvferry_of, minimal_config, ready, servin
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 
-@pytest.mark.parametrize(("commit", "has_windows"), [(commit, commit != "0a052db") for commit in released.COMMITS])
-async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_ways(tmp_path, commit, has_windows):
-    """The first two releases run on vLLM 0.32 at most."""
+@pytest.mark.parametrize(("commit", "has_same_digest"), [*((each, True) for each in released.COMMITS), ("97bb76ba", False)])
+async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_ways(tmp_path, commit, has_same_digest):
+    """The first two releases run on vLLM 0.32 at most. With a release's own digest of the checkpoint, prompts are recomputed."""
+    has_windows = commit != "0a052db"
     model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
     socket = tmp_path / "directory.sock"
     checkout = released.check_out(tmp_path / "released", commit)
+    if has_same_digest:
+        released.backport_checkpoint_digest(tmp_path / "released")
     versions = (("old", checkout, kvferry_of, OTHER_PYTHON or PYTHON), ("new", (), minimal_config, PYTHON))
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         servers = []
@@ -47,6 +50,10 @@ async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_way
                 assert await decode.generate([prompt], kv_transfer_params=params | overrides) == [expected]
             return f"{params['remote_host']}:{params['remote_port']}"
 
+        if not has_same_digest:
+            await hand_off(old, new, {"received": 0})
+            await hand_off(new, old, {"received": 0})
+            return
         is_relayed = await hand_off(old, new, {"received": 1}) == old.sidecar.info.control
         assert is_relayed == (commit != "0a052db"), "the first release's connector listens itself"
         assert await hand_off(new, old, {"received": 1}) == new.sidecar.info.control
