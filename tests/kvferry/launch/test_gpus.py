@@ -94,7 +94,8 @@ def test_sglang_on_gpus_stages_and_keeps_nixl_off_the_network(tmp_path, monkeypa
     monkeypatch.delenv("UCX_NET_DEVICES", raising=False)
     config = parse(UpCommandConfig, ["--engine=sglang"], {}, prog="test")
     specs = sglang_cluster.build_sglang_processes(config, tmp_path, tmp_path, 9000)
-    assert {("KVFERRY_DEVICE_PATH", "staged"), ("UCX_NET_DEVICES", "lo")} <= set(place_on_gpus(specs, config, GPUS)[-1].environment)
+    server = place_on_gpus(specs, config, GPUS)[-1]
+    assert {("KVFERRY_DEVICE_PATH", "staged"), ("UCX_NET_DEVICES", "lo")} <= set(server.environment)
     monkeypatch.setenv("KVFERRY_DEVICE_PATH", "nvlink")
     with pytest.raises(ConfigError, match="invalid KVFERRY_DEVICE_PATH 'nvlink'"):
         place_on_gpus(specs, config, GPUS)
