@@ -10,9 +10,10 @@ test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and
 	$(CUDA_PYTEST) tests/system/cuda $(ARGS)
 
 # torch comes from the first of these environments, and SGLang from the second.
+# SGLang's huggingface_hub lacks the pytest plug-in that the newer one further down the path declares.
 test-cuda-sglang: setup-sglang $(CUDA_STANDIN) ## run SGLang's hand-offs, moves and audits over the stand-in driver; needs no GPU
 	PYTHONPATH="$(call site-packages,$(CUDA_VENV)):$(call site-packages,$(SGLANG_VENV))" KVFERRY_TEST_CUDA_SGLANG=1 \
-		$(CUDA_PYTEST) tests/system/cuda/with_sglang $(ARGS)
+		$(CUDA_PYTEST) -p no:huggingface_hub tests/system/cuda/with_sglang $(ARGS)
 
 # These two install nothing. They use the environment that has vLLM and kvferry.
 test-gpu: require-gpu ## test real vLLM on one NVIDIA GPU, in the active environment
