@@ -214,8 +214,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         """
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        if self._worker.plan is not EMPTY_PLAN:
-            self._worker.side.wait_for_layer(layer_name)
+        self._worker.begin_layer(layer_name)
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **_: object) -> None:
         if self._worker.plan is not EMPTY_PLAN:

@@ -98,6 +98,70 @@ async def test_store_hit_equals_a_hit_in_the_gpus_cache(fleet, name):
             assert await answer(instance, [*prefix, *rest], NUM_STORED) == expected
 
 
+@contextlib.asynccontextmanager
+async def slow_reads(instance, **options):
+    await call(instance, "fill_cache", value="3")
+    await call(instance, "slow_down_reads", **options)
+    try:
+        yield
+    finally:
+        await call(instance, "restore_reads")
+
+
+def check_close(actual, expected):
+    """Compare the first tokens of two answers whose KV was computed in different batches."""
+    tokens, logprobs = expected
+    name = f"token_id:{tokens[0]}"
+    assert actual[1][0][name] == pytest.approx(logprobs[0][name], abs=0.1)
+
+
+async def wait_for_overlap(instance, num_earlier):
+    async def has_overlapped():
+        return await instance.read_counter("kvferry_overlapped_prompts") > num_earlier
+
+    await eventually(has_overlapped, "a request has started early")
+
+
+@pytest.mark.parametrize("name", ["block-major", "layer-major"])
+@pytest.mark.parametrize("num_new", [NUM_NEW, 20, 1], ids=["eager", "piecewise graph", "full graph"])
+async def test_request_that_starts_before_its_prefix_has_arrived_waits_for_each_layer(fleet, name, num_new):
+    instance = await fleet.get(name)
+    prefix = draw(NUM_STORED)
+    rest = draw(num_new)
+    expected = await answer_from_gpu(instance, prefix, rest)
+    await store(instance, prefix)
+    async with slow_reads(instance), instance.counts(overlapped=1, lost=0):
+        assert await answer(instance, [*prefix, *rest], NUM_STORED) == expected
+
+
+async def test_read_that_fails_after_its_request_has_started_is_recomputed(fleet):
+    instance = await fleet.get("block-major")
+    prompt = draw(NUM_STORED + NUM_NEW)
+    expected = await answer(instance, prompt, 0, cache_salt="cold")
+    expected_hit = await answer(instance, prompt, cache_salt="cold")
+    await store(instance, prompt[:NUM_STORED])
+    async with slow_reads(instance, failing_upload=str(NUM_LAYERS)), instance.counts(overlapped=1, lost=1):
+        assert await answer(instance, prompt) == expected
+    assert await answer(instance, prompt) == expected_hit
+    await instance.reset_prefix_cache()
+    check_close(await answer(instance, prompt), expected)
+
+
+@pytest.mark.parametrize("failing_upload", [0, NUM_LAYERS], ids=["succeeds", "fails"])
+async def test_other_requests_never_use_a_prefix_that_is_still_arriving(fleet, failing_upload):
+    instance = await fleet.get("block-major")
+    prefix = draw(NUM_STORED)
+    rest = draw(NUM_NEW)
+    expected = await answer(instance, [*prefix, *rest], 0, cache_salt="cold", max_tokens=1)
+    await store(instance, prefix)
+    async with slow_reads(instance, failing_upload=str(failing_upload)):
+        num_overlapped = await instance.read_counter("kvferry_overlapped_prompts")
+        first = asyncio.create_task(instance.complete([*prefix, *draw(NUM_NEW)], max_tokens=1))
+        await wait_for_overlap(instance, num_overlapped)
+        check_close(await answer(instance, [*prefix, *rest], max_tokens=1), expected)
+        await first
+
+
 @pytest.mark.parametrize(
     ("name", "rounding"),
     [
