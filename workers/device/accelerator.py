@@ -164,11 +164,18 @@ class CudaDevice(_TorchCudaDevice):
         self.has_batch_copy = self._copy_batch is not None
         self.can_gather = True
         self._can_copy_rows = device.type == "cuda" and not torch.version.hip
+        # For each copy direction, this keeps the arguments of the running asynchronous copy from being garbage-collected.
+        self._descriptors: dict[bool, list[Any]] = {
+            True: [],
+            False: [],
+        }
 
     def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:
         if not self.has_batch_copy:
             copy_gathered(copy, self._device, None, to_host=to_host, chunk_bytes=self.pin_chunk_bytes)
             return
+        descriptors = self._descriptors[to_host]
+        descriptors.clear()
 
         def copy_extents(device: Indices, host: Indices, nbytes: Indices) -> None:
             device, host, nbytes = split_extents(device, host, nbytes, self.pin_chunk_bytes)
@@ -180,7 +187,8 @@ class CudaDevice(_TorchCudaDevice):
                 for rows in found:
                     self._copy_rows(rows, to_host=to_host)
             if len(nbytes):
-                self._copy_batch(*map(torch.from_numpy, (device, host, nbytes) if to_host else (host, device, nbytes)))
+                descriptors.append([*map(torch.from_numpy, (device, host, nbytes) if to_host else (host, device, nbytes))])
+                self._copy_batch(*descriptors[-1])
 
         if self.can_gather and _should_gather(copy):
             # If the gather buffer does not fit in device memory, fall back to plain DMA below. Copying some pages twice is

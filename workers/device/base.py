@@ -53,8 +53,8 @@ class Device(ABC):
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         """Queue a validated, non-empty copy on a side stream and return the event of its end.
 
-        Any thread may call this, and keeps its current stream. The copies of one direction run in order. If this raises, no
-        part of the copy may still be running.
+        Any thread may call this, and keeps its current stream. Each direction has one copy at a time. If this raises, no part of
+        the copy may still be running.
         """
 
     @abstractmethod

@@ -3,8 +3,6 @@
 A copy enters its side stream only once the event that it depends on has completed. Waiting inside the stream instead would hold
 up the copies behind it for a whole prefill step, and the copy could no longer be cancelled.
 
-If several copies are waiting, the next one is queued while the previous one runs, so that the link stays busy.
-
 A small upload may be queued by the caller's thread, because waking another thread would take about as long as the copy.
 
 The device copies a block directly if all its host pages are pinned. Other blocks pass through ``bounce`` buffers.
@@ -15,11 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -41,57 +37,8 @@ _MAX_QUEUED_BYTES = 8 << 20
 _NO_COPY = PageCopy((), (), (), ())
 
 
-class _Direction:
-    """The thread that queues the copies of one direction, and completes their futures in order.
-
-    Attributes:
-        lock: Held while a copy is being queued or bounced.
-        last_end: The end of the latest copy that was queued. It keeps no lock.
-    """
-
-    def __init__(self, device: Device, *, to_host: bool, initializer: Callable[[], object] | None = None) -> None:
-        self.lock = threading.Lock()
-        self.last_end: DeviceEvent | None = None
-        self.bouncer = PageBouncer(device, to_host=to_host)
-        self.thread = ThreadPoolExecutor(1, "kvferry-download" if to_host else "kvferry-upload", initializer)
-        self._to_host = to_host
-        self._waiting: deque[tuple[Future[None], Callable[[], DeviceEvent]]] = deque()
-        self._running: deque[tuple[Future[None], DeviceEvent]] = deque()
-
-    def submit(self, future: Future[None], start: Callable[[], DeviceEvent]) -> None:
-        """Call ``start`` on the thread unless ``future`` is cancelled, and complete the future at the returned event."""
-        self._waiting.append((future, start))
-        self.thread.submit(self._start_next)
-
-    def finish_running(self, *, may_leave_last: bool = False) -> None:
-        """Wait for the queued copies, and complete their futures. Only the direction's thread may call this."""
-        while self._running:
-            future, end = self._running[0]
-            try:
-                if may_leave_last and len(self._running) == 1 and self._waiting and not end.query():
-                    return
-                end.synchronize()
-            except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
-                self._fail(future, error)
-            else:
-                future.set_result(None)
-            self._running.popleft()
-
-    def _start_next(self) -> None:
-        future, start = self._waiting.popleft()
-        if future.running() or future.set_running_or_notify_cancel():
-            try:
-                self._running.append((future, start()))
-            except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
-                self._fail(future, error)
-        self.finish_running(may_leave_last=True)
-
-    def _fail(self, future: Future[None], error: Exception) -> None:
-        future.set_exception(InternalError(f"cannot copy KV {'from' if self._to_host else 'to'} the device", why=str(error)))
-
-
 class Copier:
-    """Copies KV pages between GPU and host memory in the background, in order within each direction. Thread-safe.
+    """Copies KV pages between GPU and host memory in the background, one copy at a time in each direction. Thread-safe.
 
     Submitting a copy returns a future, and makes ``device`` the calling thread's current device. The caller must keep the source
     and destination allocated until the future is done. The future can be cancelled until the copy starts. It fails with
@@ -103,10 +50,14 @@ class Copier:
     def __init__(self, device: Device, *, is_urgent: bool = False) -> None:
         self.device = device
         self._waiter = ThreadPoolExecutor(1, "kvferry-event")
-        self._directions = {
-            True: _Direction(device, to_host=True),
-            False: _Direction(device, to_host=False, initializer=go_first if is_urgent else None),
+        self._threads = {
+            True: ThreadPoolExecutor(1, "kvferry-download"),
+            False: ThreadPoolExecutor(1, "kvferry-upload", go_first if is_urgent else None),
         }
+        self._copying = {True: threading.Lock(), False: threading.Lock()}
+        # The end of the latest upload that a caller has queued. It keeps no lock, so the lock's next holder waits for this.
+        self._queued_upload: DeviceEvent | None = None
+        self._bouncers = {to_host: PageBouncer(device, to_host=to_host) for to_host in (True, False)}
         self._ranges_lock = threading.Lock()
         self._pinned: dict[int, PinnedRange] = {}  # The pinned ranges of host memory, by start address.
         # Host memory ranges that are no longer used, but whose unpinning may not have finished.
@@ -128,23 +79,24 @@ class Copier:
 
         Return None if the copy has already ended.
         """
-        uploads = self._directions[False]
+        lock = self._copying[False]
         end = None
-        if uploads.lock.acquire(blocking=False):
+        if lock.acquire(blocking=False):
             try:
                 if self._can_queue(copy, after):
-                    end = uploads.last_end = self.device.start_copy(copy, to_host=False)
+                    end = self._queued_upload = self.device.start_copy(copy, to_host=False)
                     if end.query():
+                        self._queued_upload = None
                         return None
             except Exception as error:  # noqa: BLE001 - the background thread meets the same error, and reports it
                 log.debug("cannot queue an upload: %s", error)
             finally:
-                uploads.lock.release()
+                lock.release()
         if end is None:
             return self.upload(copy, after)
         future: Future[None] = Future()
         future.set_running_or_notify_cancel()
-        uploads.submit(future, partial(self._start, _NO_COPY, end, to_host=False))
+        self._threads[False].submit(self._run, future, _NO_COPY, end, to_host=False)
         return future
 
     def wait(self, event: DeviceEvent) -> Future[None]:
@@ -184,7 +136,7 @@ class Copier:
 
     def close(self) -> None:
         """Wait for all copies and unpin all memory. A store's unpinning, which can take many seconds, ends in the background."""
-        for thread in (self._waiter, *(each.thread for each in self._directions.values())):
+        for thread in (self._waiter, *self._threads.values()):
             thread.shutdown()
         for address in list(self._pinned):
             self._release(address)
@@ -203,12 +155,8 @@ class Copier:
 
     @contextmanager
     def _pause_copies(self) -> Iterator[None]:
-        with self._directions[True].lock, self._directions[False].lock:
-            for direction in self._directions.values():
-                if direction.last_end is not None:
-                    with suppress(RuntimeError):  # That copy's own future reports a failure.
-                        self.device.bind_thread()
-                        direction.last_end.synchronize()
+        with self._copying[True], self._copying[False]:
+            self._wait_for_queued_upload()
             yield
 
     def _can_queue(self, copy: PageCopy, after: DeviceEvent) -> bool:
@@ -218,57 +166,73 @@ class Copier:
         if not 0 < len(copy.blocks) * geometry.block_bytes <= _MAX_QUEUED_BYTES or not self._is_pinned(geometry):
             return False
         self.device.bind_thread()
-        last_end = self._directions[False].last_end
-        return after.query() and (last_end is None or last_end.query())
+        return after.query() and (self._queued_upload is None or self._queued_upload.query())
+
+    def _wait_for_queued_upload(self) -> None:
+        """Wait until no upload is running. The caller holds the uploads' lock."""
+        if self._queued_upload is not None:
+            with suppress(RuntimeError):  # That upload's own future reports a failure.
+                self.device.bind_thread()
+                self._queued_upload.synchronize()
+            self._queued_upload = None
 
     def _is_pinned(self, geometry: Geometry) -> bool:
         with self._ranges_lock:
             return any(each.has_pinned(*geometry.host_bounds) for each in self._pinned.values())
 
-    def _start(self, copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> DeviceEvent:
-        """Queue a copy on its direction's thread, and return the event of its end."""
-        self.device.bind_thread()
-        # This blocks only for a queued upload, because a copy starts only after its event has completed. It also raises any
-        # pending device error.
-        after.synchronize()
-        copy.validate()
-        if not (len(copy.blocks) and copy.device):
-            return after
-        direction = self._directions[to_host]
-        with direction.lock:  # No chunk is pinned or unpinned meanwhile.
-            if not self._is_pinned(copy.measure()):
-                copy = self._bounce_unpinned(copy, direction)
-            if not len(copy.blocks):
-                return after
-            direction.last_end = self.device.start_copy(copy, to_host=to_host)
-            return direction.last_end
-
-    def _bounce_unpinned(self, copy: PageCopy, direction: _Direction) -> PageCopy:
-        """Copy the blocks that have unpinned host pages, and return the copy of the others."""
+    def _copy(self, copy: PageCopy, *, to_host: bool) -> None:
+        """Perform a validated copy. The caller holds the direction's lock, so no chunk is pinned or unpinned meanwhile."""
+        if not to_host:
+            self._wait_for_queued_upload()
+        if self._is_pinned(copy.measure()):
+            self.device.start_copy(copy, to_host=to_host).synchronize()
+            return
         with self._ranges_lock:
             ranges = list(self._pinned.values())
-        is_pinned = _find_pinned_blocks(copy, ranges)
-        if not is_pinned.all():
-            direction.finish_running()
-            direction.bouncer.copy(copy.select(~is_pinned))
-        return copy.select(is_pinned)
+        if not ranges:
+            self._bouncers[to_host].copy(copy)
+        else:
+            is_pinned = _find_pinned_blocks(copy, ranges)
+            if is_pinned.any():
+                self.device.start_copy(copy.select(is_pinned), to_host=to_host).synchronize()
+            if not is_pinned.all():
+                self._bouncers[to_host].copy(copy.select(~is_pinned))
+
+    def _run(self, future: Future[None], copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> None:
+        """Perform a copy on its direction's thread, and complete its running future."""
+        try:
+            self.device.bind_thread()
+            # This blocks only for a queued upload, because a copy runs only after its event has completed. It also raises any
+            # pending device error.
+            after.synchronize()
+            copy.validate()
+            if len(copy.blocks) and copy.device:
+                with self._copying[to_host]:
+                    self._copy(copy, to_host=to_host)
+        except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
+            future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
+        else:
+            future.set_result(None)
 
     def _submit(self, copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> Future[None]:
         future: Future[None] = Future()
-        run = partial(self._directions[to_host].submit, future, partial(self._start, copy, after, to_host=to_host))
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                self._run(future, copy, after, to_host=to_host)
 
         def run_later() -> None:
             with suppress(RuntimeError):
                 self.device.bind_thread()
                 after.synchronize()
-            run()
+            self._threads[to_host].submit(run)
 
         is_ready = True
         with suppress(RuntimeError):
             self.device.bind_thread()
             is_ready = after.query()
         if is_ready:
-            run()
+            self._threads[to_host].submit(run)
         else:
             self._waiter.submit(run_later)
         return future

@@ -214,7 +214,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         """
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        self._worker.begin_layer(layer_name)
+        if self._worker.plan is not EMPTY_PLAN:
+            self._worker.side.wait_for_layer(layer_name)
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **_: object) -> None:
         if self._worker.plan is not EMPTY_PLAN:

@@ -119,8 +119,6 @@ class WorkerSide:
 
     Attributes:
         idle_affinity: If set, it confines the rank's thread to one core during empty steps.
-        layer_numbers: The position of each layer in a block, by name. It is empty unless the layers run in that order.
-        may_overlap_reads: Whether steps call :meth:`wait_for_reads`, so that a read from the store may be reported early.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -144,9 +142,7 @@ class WorkerSide:
         self._features_left_out = features_left_out
         self._cache = RankCache(engine, config, kv_caches, topology, reshard=settings.reshard)
         self._layout = self._cache.format.layout
-        self.layer_numbers = {
-            layer.name: number for number, layer in enumerate(self._cache.layers) if self._cache.format.is_layerwise
-        }
+        self._layers = {layer.name: number for number, layer in enumerate(self._cache.layers) if self._cache.format.is_layerwise}
         self.rank = rank = topology.rank
         self.local_rank = (
             0 if settings.has_daemon_per_rank else topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine)
@@ -211,7 +207,6 @@ class WorkerSide:
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
         self.idle_affinity: IdleAffinity | None = None
-        self.may_overlap_reads = False
         self._relocate_cache()
 
     def close(self) -> None:
@@ -271,8 +266,7 @@ class WorkerSide:
             if not self._cache.format.is_layerwise:
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
-            step_start = self._staging.step_start if self._staging is not None else None
-            self._store.begin(plan.stored, step_start, may_overlap=self.may_overlap_reads)
+            self._store.begin(plan.stored, self._staging.step_start if self._staging is not None else None)
         if self._overlaps_steps and not is_idle:
             self.agent.note_step()
 
@@ -287,17 +281,12 @@ class WorkerSide:
 
     def wait_for_layer(self, name: str) -> None:
         """If this step computes the end of a prompt whose prefix is still arriving, block until this layer's KV is there."""
-        if self.agent.split is not None and name in self.layer_numbers:
-            self.agent.wait_for_layers(self.layer_numbers[name] + 1)
-
-    def wait_for_reads(self, numbers: Collection[int], num_layers: float = inf) -> None:
-        """Block until each of these reads from the store has copied its first ``num_layers`` layers, or has ended."""
-        if self._store is not None:
-            self._store.pool.wait_for_reads(numbers, num_layers)
+        if self.agent.split is not None and name in self._layers:
+            self.agent.wait_for_layers(self._layers[name] + 1)
 
     def layer_written(self, name: str) -> None:
         """Report that a layer has been computed, so that its KV can be sent. Layers without their own KV are ignored."""
-        if name in self.layer_numbers:
+        if name in self._layers:
             self.agent.layer_written()
 
     def end(self, plan: StepPlan) -> None:

@@ -56,8 +56,6 @@ class OptionalFeature(StrEnum):
     LOAD_RESERVE = "load_reserve"
     """vLLM keeps enough blocks free for the requests that have loaded their KV to run."""
     LOAD_OVERLAP = "load_overlap"
-    LAYERWISE_LOADS = "layerwise_loads"
-    """A request computes its first layers while the later ones of its prefix still arrive from the store."""
     BLOCK_MAJOR_CACHE = "block_major_cache"
     PAGE_TABLE_BUDGET = "page_table_budget"
     BATCH_SIZE = "batch_size"

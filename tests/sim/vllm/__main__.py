@@ -22,8 +22,7 @@ _ENVIRONMENT = {"PYTHONHASHSEED": "0", "VLLM_LOGGING_LEVEL": "ERROR", "VLLM_NO_U
 if not _ENVIRONMENT.items() <= os.environ.items():
     os.execve(sys.executable, sys.orig_argv, os.environ | _ENVIRONMENT)  # noqa: S606
 
-from tests.sim.vllm import early_scenarios, layerwise_scenarios, lookahead_scenarios, pause_scenarios  # noqa: E402, F401, I001
-from tests.sim.vllm import lost_names  # noqa: E402
+from tests.sim.vllm import early_scenarios, lookahead_scenarios, lost_names, pause_scenarios  # noqa: E402, F401 - for SCENARIOS
 from tests.sim.vllm.audits import runs as audited_runs  # noqa: E402
 from tests.sim.vllm.plan import FAMILIES, draw_plan  # noqa: E402
 from tests.sim.vllm.planted import EXPOSED_BY, PLANTED, plant  # noqa: E402
@@ -40,7 +39,7 @@ def run(seed, family=None, early_sends=None):
     world = World(draw_plan(seed, family)).run()
     violations = world.violations
     if early_sends is not None:
-        early_sends.update(world.early_sends, early_starts=world.num_early_starts)
+        early_sends.update(world.early_sends)
     del world
     gc.collect(0)
     return violations
@@ -60,7 +59,6 @@ def search(seeds, family):
             gc.collect()
     print(", ".join(f"{name}: {count}" for name, count in sorted(families.items())))
     print("early sends followed by", ", ".join(f"{how}: {early_sends[how]}" for how in DISTURBANCES))
-    print(f"steps that started before their store hit had arrived: {early_sends['early_starts']}")
     print(f"{num_broken} of the seeds {seeds.start} to {seeds.stop - 1} violate an invariant")
     if seeds.start == 0 and len(seeds) >= _MIN_SEEDS_FOR_COVERAGE and not all(early_sends[how] for how in DISTURBANCES):
         print("these seeds no longer disturb an early send in every way")

@@ -29,10 +29,9 @@ from kvferry.workers.vllm import connector, metadata
 from kvferry.workers.vllm.audit import hooks  # noqa: F401 - an import during a run would keep that run's clock
 from kvferry.workers.vllm.cache import rank
 from kvferry.workers.vllm.handoff import device_cache, loads
-from kvferry.workers.vllm.metrics.step_estimates import StepEstimator
 from kvferry.workers.vllm.roles import setup, worker
 from kvferry.workers.vllm.sidecar import runtime
-from kvferry.workers.vllm.store import chains, index, layerwise, pieces
+from kvferry.workers.vllm.store import chains, index
 from kvferry.workers.vllm.store import rank as store_rank
 from kvferry.workers.vllm.store import scheduler as store_scheduler
 from kvferry.workers.vllm.topology import read_topology
@@ -156,11 +155,6 @@ def replace_edges(world):
         (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
         (store_scheduler, "_MIN_LONG_TOKENS", (16, 64)[world.plan.seed % 2]),
         (store_scheduler, "_BREAK_EVEN_TOKENS", (256, 256, 8)[world.plan.seed % 3]),
-        (pieces, "_MIN_PIECE_BYTES", 1),
-        (pieces, "_MIN_DESCRIPTOR_BYTES", 1),
-        (layerwise, "get_graph_mode", lambda: world.graph_mode),
-        # A step that is shorter than its estimate must only wait longer.
-        *([(StepEstimator, "estimate", lambda *_: 1.0)] if world.plan.seed % 4 else []),
         (metadata, "_CHUNK_BYTES", 64),
         (chains, "_CHUNK_KEYS", 4),
         (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),

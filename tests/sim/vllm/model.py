@@ -250,11 +250,10 @@ class Model:
         """Write KV that is wrong under any weights."""
         self._write(sequence, sequence.mix(_POISON), start, end)
 
-    def forward(self, batch, weights, outdated, is_early=False):
+    def forward(self, batch, weights, outdated):
         """Compute the tokens [start, end) of each sequence in ``batch``, and return the sampled tokens.
 
         Requests in ``outdated`` were running when the weights changed. They may read the old KV, which spoils their own.
-        A step that ``is_early`` may read KV that has failed to arrive. It then samples a wrong token, which no client may get.
         """
         errors = {}
         for sequence, start, end in batch:  # States and rings are updated in place, and other layers write before they read.
@@ -268,12 +267,10 @@ class Model:
             key = sequence.mix(weights)
             found = (self._check(rows, sequence, key, start, end) for rows in self._rows if not rows.is_ring)
             if error := errors[sequence.name] or next(filter(None, found), None):
-                if not (is_early or sequence.name in outdated):
+                if sequence.name not in outdated:
                     Violation(f"{sequence.name} reads wrong KV in the step for its tokens {start} to {end}: {error}")
                 self.spoil(sequence, start, end)
             token = sample(int(sequence.hashes[end])) if sequence.forced_token is None else sequence.forced_token
-            if error and sequence.name not in outdated:
-                token = (token + 1) % VOCAB_SIZE
             sampled.append([token] if end >= sequence.num_tokens else [])
             sequence.append(sampled[-1])
         if self._drafts:

@@ -25,14 +25,12 @@ from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.store import index
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.layerwise import EarlyRequests
 from kvferry.workers.vllm.store.planner import StorePlanner
 from kvferry.workers.vllm.store.rank import RankStore
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.store.tails import Tails
 
 _WRONG_KV = "reads wrong KV"
-_WRONG_TOKENS = "gets wrong tokens"
 _LEAK = "does not end"
 _MISS = "hits [0-9]+ tokens instead"
 
@@ -46,9 +44,6 @@ class Planted(NamedTuple):
 
 PLANTED = {}
 EXPOSED_BY = {
-    "step_does_not_wait_for_its_layers": "step_waits_for_a_late_layer",
-    "step_after_a_failed_read_counts": "late_layer_fails_beside_a_request_with_the_same_prefix",
-    "prefix_is_shared_while_it_arrives": "late_layer_fails_beside_a_request_with_the_same_prefix",
     "keys_omit_lookahead": "branches_keep_their_own_draft_kv",
     "shortened_prefill_samples_freely": "draft_kv_of_a_shortened_prefill_follows_the_prompt",
     "provisional_draft_kv_is_kept": "provisional_draft_kv_is_recomputed",
@@ -151,21 +146,6 @@ def reused_block_is_stored(original, blocks, noted, first):
 @_replaces(RankStore, "read", _WRONG_KV)
 def every_read_overlaps_the_running_step(original, store, copies, step_start):
     original(store, [replace(copy, overlaps_step=True) for copy in copies], step_start)
-
-
-@_replaces(RankStore, "wait_for_reads", _WRONG_TOKENS)
-def step_does_not_wait_for_its_layers(*_):
-    pass
-
-
-@_replaces(EarlyRequests, "_contain", f"{_WRONG_TOKENS}|{_WRONG_KV}")
-def step_after_a_failed_read_counts(_, __, read, ___):
-    read.request = None
-
-
-@_replaces(EarlyRequests, "may_schedule", f"{_WRONG_TOKENS}|{_WRONG_KV}")
-def prefix_is_shared_while_it_arrives(*_):
-    return True
 
 
 @_replaces(RankStore, "_has_succeeded", _WRONG_KV)

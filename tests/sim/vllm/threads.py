@@ -42,7 +42,7 @@ class Condition:
     def notify_all(self):
         pass
 
-    def wait_for(self, is_done, seconds=None):
+    def wait_for(self, is_done, seconds):
         return asyncio.get_running_loop().run_until(is_done, seconds)
 
 

@@ -78,7 +78,6 @@ class WorkerBase:
         self._model = _Weights()
 
     def initialize(self, cache_config, tensors):
-        self.layer_names = list(tensors)
         topology = self._topology
         stages = self._engine.kv_cache.stages
         groups = [SimpleNamespace(rank_in_group=each) for each in (topology.tp_rank, topology.pp_rank, topology.pcp_rank)]
@@ -165,10 +164,6 @@ class _Output:
         return self._collect()
 
 
-def _is_early(step):
-    return bool(getattr(step.kv_connector_metadata, "awaited_reads", ()))
-
-
 class Executor(abstract.Executor):
     """Calls the hooks of all ranks at once, and queues the step's kernels."""
 
@@ -176,7 +171,6 @@ class Executor(abstract.Executor):
         self._engine = engine = self.vllm_config.simulated_engine
         self._sequences = {}
         self._random = engine.world.make_random(f"polls {engine.spec.name}")
-        self._graphs = engine.world.make_random(f"graphs {engine.spec.name}")
         # The V1 model runner samples after the connector's hooks, so a prompt's KV can overtake its first token.
         self._sampling_seconds = 0.02 if engine.world.plan.seed % 3 == 2 and engine.spec.name == "p" else 0
         self._is_in_call = False
@@ -267,17 +261,11 @@ class Executor(abstract.Executor):
         if step.kv_cache_block_copies:
             device.launch(0, engine.model.copy, step.kv_cache_block_copies)
         if batch:
-            engine.world.graph_mode = "full" if self._graphs.random() < 0.25 else "piecewise"
             for worker in self.workers:
                 for request in filter(None, (each.lora_request for each in step.scheduled_new_reqs)):
                     worker.model_runner.lora_manager.activate(request)
                 worker.hooks.pre_forward(step)
-                for name in worker.layer_names if engine.world.graph_mode == "piecewise" else ():
-                    worker.connector.wait_for_layer_load(name)
-            is_early = _is_early(step)
-            engine.world.num_early_starts += is_early
-            seconds = device.step_seconds or device.random.random() * engine.spec.step_seconds
-            device.launch(seconds, self._forward, batch, sampled, is_early)
+            device.launch(device.step_seconds or device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
             results = [worker.hooks.post_forward(step.finished_req_ids) for worker in self.workers]
             if self._sampling_seconds:
                 device.launch(self._sampling_seconds, lambda: None)
@@ -293,7 +281,7 @@ class Executor(abstract.Executor):
     def take_draft_token_ids(self):
         return DraftTokenIds(self._scheduled, [[0] * self._engine.spec.num_drafts for _ in self._scheduled])
 
-    def _forward(self, batch, sampled, is_early):
+    def _forward(self, batch, sampled):
         """Accept a random number of each request's draft tokens. The others leave wrong KV behind."""
         engine = self._engine
         spans = []
@@ -310,7 +298,7 @@ class Executor(abstract.Executor):
             sampled.append(accepted)
             if num_drafts:
                 engine.model.spoil(sequence, spans[-1][2], last)
-        for tokens, more in zip(sampled, engine.model.forward(spans, engine.weights, engine.outdated, is_early), strict=True):
+        for tokens, more in zip(sampled, engine.model.forward(spans, engine.weights, engine.outdated), strict=True):
             tokens.extend(more)
         for (sequence, *_), tokens in zip(spans, sampled, strict=True):
             for position in range(sequence.num_tokens - len(tokens), sequence.num_tokens):

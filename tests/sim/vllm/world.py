@@ -37,8 +37,6 @@ class World:
         trace: With ``is_traced``, every request, step, call and log record.
         inputs: The hash of each request's adapter and cache salt.
         early_sends: The turns whose KV began to arrive during their prefill, by what then happened to them.
-        graph_mode: How the step that is being launched uses CUDA graphs.
-        num_early_starts: The steps that were launched before the scheduler knew that their KV had arrived from the store.
         is_probing: Whether the traffic and the faults have ended, and single requests now check what the docs promise.
     """
 
@@ -54,8 +52,6 @@ class World:
         self.marks = []
         self.faults = plan.faults
         self.is_probing = False
-        self.graph_mode = None
-        self.num_early_starts = 0
         self.early_sends = Counter()
         self._watchers = []
         self.unit_tokens = lcm(*(measure(spec.config)[0] for spec in plan.engines))

@@ -1,20 +1,13 @@
 """A vLLM worker extension that inspects and damages the KV cache. The worker must share the scheduler's process."""
 
-import itertools
 import math
-import time
-from contextlib import ExitStack
-from unittest.mock import patch
 
 import torch
-from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvferry.workers.vllm.compat.runtime import require_on_stack
-from kvferry.workers.vllm.metrics.step_estimates import StepEstimator
 
 # Recomputing a token in another batch changes its KV by a few percent, and another token's differs by about 140%.
 _MAX_RELATIVE_ERROR = 0.5
-_UPLOAD_SECONDS = 0.2
 
 
 class CacheExtension:
@@ -46,26 +39,6 @@ class CacheExtension:
     def count_zeroed_blocks(self):
         """Return, for each layer, how many blocks end with a row of zeros."""
         return [int((layer[1:, :, -1] == 0).flatten(1).all(1).sum()) for layer in self._list_layers()]
-
-    def slow_down_reads(self, failing_upload="0"):
-        """Make requests start as early as they can, long before their last layers arrive. Upload ``failing_upload`` fails."""
-        self.restore_reads()
-        device = get_kv_transfer_group()._worker.side._staging.copier.device
-        start_copy = device.start_copy
-        numbers = itertools.count(1)
-
-        def start_late(copy, *, to_host):
-            if not to_host:
-                time.sleep(_UPLOAD_SECONDS)
-                if next(numbers) == int(failing_upload):
-                    raise RuntimeError("a planted failure")
-            return start_copy(copy, to_host=to_host)
-
-        self._patches.enter_context(patch.object(device, "start_copy", start_late))
-        self._patches.enter_context(patch.object(StepEstimator, "estimate", lambda *_: math.inf))
-
-    def restore_reads(self):
-        vars(self).setdefault("_patches", ExitStack()).close()
 
     def describe_cache(self):
         first, *_ = self._list_layers()

@@ -33,9 +33,8 @@ _OWNERS = {
     "compat/polling": "idle_waits",
     "compat/device_memory handoff/hooks": "page_table_budget",
     "handoff/overlap": "load_overlap",
-    "store/layerwise": "layerwise_loads",
     "compat/caches": "block_major_cache",
-    "compat/runtime": "weight_updates load_reserve load_overlap layerwise_loads clean_exit",
+    "compat/runtime": "weight_updates load_reserve load_overlap clean_exit",
 }
 
 

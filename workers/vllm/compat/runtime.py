@@ -30,7 +30,6 @@ __all__ = [
     "find_on_stack",
     "find_parent_config",
     "gather_from_ranks",
-    "get_graph_mode",
     "get_host_address",
     "get_process_groups",
     "has_load_plan",
@@ -213,12 +212,6 @@ def fail_calls_on_exit(client: Any) -> None:
             task.cancel()
 
     intercept(client, "_call_utility_async", call)
-
-
-def get_graph_mode() -> object:
-    """Return how the step that is starting uses CUDA graphs. It is None if the runner has set no forward context."""
-    context = sys.modules["vllm.forward_context"]
-    return context.get_forward_context().cudagraph_runtime_mode if context.is_forward_context_available() else None
 
 
 def can_repeat_step(engine: VllmConfig) -> bool:

@@ -31,7 +31,6 @@ _FEATURES = (
     failover.MOVES_AT_SHUTDOWN,
     handoffs.LOAD_RESERVE,
     handoffs.LOAD_OVERLAP,
-    handoffs.LAYERWISE_LOADS,
     handoffs.FIRST_TOKEN,
     caches.BLOCK_MAJOR_CACHE,
     caches.PAGE_TABLE_BUDGET,

@@ -13,12 +13,10 @@ if TYPE_CHECKING:
     from kvferry.workers.vllm.first_token import rank as first_token_rank
     from kvferry.workers.vllm.first_token import scheduler as first_token_scheduler
     from kvferry.workers.vllm.handoff import hooks as handoff_hooks
-    from kvferry.workers.vllm.store import layerwise
 else:
     first_token_rank = LateModule("kvferry.workers.vllm.first_token.rank")
     first_token_scheduler = LateModule("kvferry.workers.vllm.first_token.scheduler")
     handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
-    layerwise = LateModule("kvferry.workers.vllm.store.layerwise")
 
 _HANDOFF_HOOK = "a hand-off that includes the sampled token"
 _WAKE_HOOK = "a way for a connector to wake an idle engine"
@@ -56,44 +54,6 @@ LOAD_OVERLAP = Feature(
         },
     ),
     parts=(Part(Place.SCHEDULER, start=handoff_hooks.start_overlap),),
-)
-
-_RESTART = "to compute a request again if its read fails"
-
-LAYERWISE_LOADS = Feature(
-    OptionalFeature.LAYERWISE_LOADS,
-    without="A request computes only after its whole prefix has [arrived from the store](../design/devices.md#layer-wise-loads).",
-    needs=(
-        *declare_needs(
-            "to tell whether a step calls each layer's hook",
-            {"vllm.forward_context:": "get_forward_context is_forward_context_available ForwardContext.cudagraph_runtime_mode"},
-        ),
-        *declare_needs(
-            "to estimate a step's time",
-            {
-                "vllm.config:SchedulerConfig.": "long_prefill_token_threshold",
-                names.STEP: "scheduled_cached_reqs scheduled_new_reqs scheduled_spec_decode_tokens",
-            },
-        ),
-        *declare_needs(
-            _RESTART,
-            {
-                names.SCHEDULER: "running _preempt_request(request,timestamp,drop_stale_output)",
-                names.REQUEST: "drop_stale_output num_stale_output_tokens",
-                "vllm.v1.outputs:ModelRunnerOutput.": "kv_connector_output",
-            },
-        ),
-    ),
-    parts=(
-        Part(
-            Place.SCHEDULER,
-            patches=(
-                Patch(f"{names.SCHEDULER}update_from_output", _RESTART, "a connector hook that can reject a step's output"),
-            ),
-            start=layerwise.start_in_scheduler,
-        ),
-        Part(Place.WORKER, start=layerwise.start_in_rank),
-    ),
 )
 
 _EMITTING = declare_needs(

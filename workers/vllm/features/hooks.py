@@ -76,9 +76,6 @@ class WorkerHooks(Hooks):
     def note_transfers(self, metadata: StepMetadata, /) -> None:
         """Run after a step's transfers have started, if it or the previous step has any."""
 
-    def begin_layer(self, name: str, /) -> None:
-        """Run before an attention layer reads its KV, unless the step replays a full CUDA graph."""
-
     def end_step(self) -> None:
         """Run after the forward pass."""
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from kvferry.common.protocol.engine_report import ATTEMPT_ID, REPORT_HEADER, EngineReport, format_settings, parse_engine_report
-from kvferry.common.protocol.steps import StepMeter, sum_ranks
+from kvferry.common.protocol.steps import sum_ranks
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.vllm.compat.liveness import call_cores
 from kvferry.workers.vllm.compat.runtime import require_on_stack
@@ -43,8 +43,7 @@ def start_in_scheduler(context: SchedulerContext) -> StepRecorder:
     core = require_on_stack("EngineCore")
     requests = context.side.requests
     config = context.setup.vllm_config
-    meter = StepMeter()
-    recorder = StepRecorder(requests, meter.add, is_pipelined=config.parallel_config.pipeline_parallel_size > 1)
+    recorder = StepRecorder(requests, is_pipelined=config.parallel_config.pipeline_parallel_size > 1)
     epoch = 1 + secrets.randbits(40)
 
     def report() -> str:
@@ -52,7 +51,9 @@ def start_in_scheduler(context: SchedulerContext) -> StepRecorder:
         adapters = frozenset(each.lora_request.lora_name for each in with_adapter)
         running = {each.lora_request.lora_name for each in with_adapter if each.status.name == "RUNNING"}
         attempts = _find_waiting_attempts(requests.values())
-        state = EngineReport(epoch, meter.totals, adapters, waiting_adapters=adapters - running, waiting_attempts=attempts)
+        state = EngineReport(
+            epoch, recorder.meter.totals, adapters, waiting_adapters=adapters - running, waiting_attempts=attempts
+        )
         return state.encode().decode()
 
     setattr(core, _METHOD, report)

@@ -85,7 +85,6 @@ _COUNTERS = {
     "received_bytes": "Bytes of KV received from prefill instances.",
     "transfer_seconds": "Seconds spent transferring KV from prefill instances.",
     "fetched_prompts": "Requests that loaded a cached prefix from the KV store.",
-    "overlapped_prompts": "Requests that could start to compute while their prefix still arrived from the KV store.",
     "lost_prompts": "Requests whose hand-off or store read failed or was refused.",
     "unidentified_prompts": "Requests that shared no KV because the engine's weights could not be identified.",
     "nan_requests": "Requests that have computed NaN, from their own input, bad cached KV or a fault.",

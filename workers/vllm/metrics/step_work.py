@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvferry.common.protocol.steps import StepTotals
+from kvferry.common.protocol.steps import StepMeter, StepTotals
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.types import Request, Step
 from kvferry.workers.vllm.features.hooks import SchedulerHooks
@@ -31,12 +31,10 @@ class _Work(NamedTuple):
 
 
 class StepRecorder(SchedulerHooks):
-    """The hooks that pass each timed step to ``record``. ``requests`` has the scheduler's unfinished requests."""
+    """The hooks that fill ``meter``. ``requests`` has the scheduler's unfinished requests."""
 
-    def __init__(
-        self, requests: Mapping[RequestId, Request], record: Callable[[StepTotals], None], *, is_pipelined: bool
-    ) -> None:
-        self._add = record
+    def __init__(self, requests: Mapping[RequestId, Request], *, is_pipelined: bool) -> None:
+        self.meter = StepMeter()
         self._requests = requests
         self._is_pipelined = is_pipelined
         self._in_flight: deque[_Work] = deque(maxlen=_MAX_STEPS_IN_FLIGHT)
@@ -81,7 +79,7 @@ class StepRecorder(SchedulerHooks):
         totals = StepTotals(
             num_steps, seconds, work.num_sequences, work.num_context_tokens, num_generated, work.num_prompt_tokens, work.num_pairs
         )
-        self._add(totals)
+        self.meter.add(totals)
 
     def _compute_batch_share(self, work: _Work) -> float:
         """Return the fraction of a step that a microbatch is. A whole step gives each sequence in the pipeline one turn."""
@@ -120,11 +118,6 @@ class StepRecorder(SchedulerHooks):
         return float(sum(gains) / len(gains))
 
 
-def count_pairs(num_tokens: int, num_earlier: int) -> int:
-    """Return the pairs of tokens that attention computes for ``num_tokens`` new ones after ``num_earlier`` others."""
-    return num_tokens * num_earlier + num_tokens * (num_tokens - 1) // 2
-
-
 def _measure_work(step: Step) -> _Work:
     """Describe a step. A request that computes one token besides its drafts decodes, as it does right after a hand-off."""
     scheduled = step.num_scheduled_tokens
@@ -146,5 +139,5 @@ def _measure_work(step: Step) -> _Work:
             num_sequences -= 1
             num_context_tokens -= num_earlier
             num_prompt_tokens += num_tokens
-            num_pairs += count_pairs(num_tokens, num_earlier)
+            num_pairs += num_tokens * num_earlier + num_tokens * (num_tokens - 1) // 2
     return _Work(step, num_sequences, num_context_tokens, num_prompt_tokens, num_pairs)

@@ -23,7 +23,6 @@ class StepMetadata(api.KVConnectorMetadata):
         may_block: Whether the rank should block instead of spinning for the next step.
         sketches: The KV audit tasks that the ranks start or cancel in the step.
         number: The step's sequence number, with which a rank reports the step at which its weights changed.
-        awaited_reads: The numbers of the store reads that may still be running, although the step needs their KV.
     """
 
     plan: StepPlan | None
@@ -35,7 +34,6 @@ class StepMetadata(api.KVConnectorMetadata):
     sketches: tuple[SketchTask, ...] = ()
     number: int = 0
     first_tokens: StepTokens | None = None
-    awaited_reads: tuple[int, ...] = ()
 
 
 @dataclass

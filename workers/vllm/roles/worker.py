@@ -56,7 +56,6 @@ class _Hooks:
         self.prepare_batch = features.list_handlers(WorkerHooks.prepare_batch)
         self.begin_step = features.list_handlers(WorkerHooks.begin_step)
         self.note_transfers = features.list_handlers(WorkerHooks.note_transfers)
-        self.begin_layer = features.list_handlers(WorkerHooks.begin_layer)
         self.end_step = features.list_handlers(WorkerHooks.end_step)
         self.note_finished = features.list_handlers(WorkerHooks.note_finished)
         self.take_report = features.list_handlers(WorkerHooks.take_report)
@@ -144,12 +143,6 @@ class WorkerConnector:
         if metadata.is_idle and self.plan.stored.writes:
             side.end(self.plan)
             self.plan = EMPTY_PLAN
-
-    def begin_layer(self, name: str) -> None:
-        if self.plan is not EMPTY_PLAN:
-            self.side.wait_for_layer(name)
-        for begin_layer in self._hooks.begin_layer:
-            begin_layer(name)
 
     def end_step(self) -> None:
         if self._has_work:

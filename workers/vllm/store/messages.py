@@ -198,8 +198,6 @@ class Copy:
             already has.
         adapter: The request's LoRA adapter. The copy fails on a rank where the adapter's hash is not ``adapter_digest``.
         overlaps_step: Whether a read may start during the previous engine step, because no queued kernel uses its blocks.
-        step_seconds: How much of a read may remain when a rank reports it as finished, because the request's first step takes
-            that long, and waits for each layer.
     """
 
     number: int
@@ -209,7 +207,6 @@ class Copy:
     adapter: Adapter | None = None
     adapter_digest: str = ""
     overlaps_step: bool = False
-    step_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,13 +9,11 @@ import asyncio
 import logging
 import os
 import threading
-from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from math import inf
 from pathlib import Path
 
 from kvferry.common import logs, tracing
@@ -36,7 +34,6 @@ from kvferry.workers.session.sharing import Share
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
 from kvferry.workers.vllm.store.messages import Copy, StoreAccess
-from kvferry.workers.vllm.store.pieces import fits_in_step, split_read
 
 __all__ = ["NOTHING_FETCHED", "Fetched", "RankStore", "identify_socket"]
 
@@ -45,8 +42,10 @@ log = logging.getLogger(__name__)
 # After a weight update, a rank waits at most this long to attach to the store again, and then continues without it. Another
 # engine that still has the old weights may occupy the shared pool for much longer.
 _UPDATE_SECONDS = 3.0
+# Store reads are split into copies of this size, so that they delay the host-to-device copies of hand-offs by only a few
+# milliseconds.
+_MAX_READ_BYTES = 128 << 20
 _MAX_READ_THREADS = 4
-_MAX_QUEUED_PIECES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,15 +131,11 @@ class RankStore(EngineSession):
         # Views of the engine's KV cache, in the same order as the views of the store pool in self._pages. A copy moves blocks
         # between the views with the same index.
         self._engine: list[DevicePages] = []
-        # Guards the next four attributes, which track the copies between the engine's KV cache and the store.
+        # Guards _num_running and _results, which track the copies between the engine's KV cache and the store.
         self._ended = threading.Condition()
         self._num_running = 0
-        # What the engine thread has yet to collect: the number and success of each ended copy, and the success of each read.
-        self._results: list[tuple[int, bool]] = []
-        self._fetched: dict[RequestId, bool] = {}
-        self._num_layers_read: dict[int, int] = {}  # The progress of each running read, by its number.
-        # A read holds this from its early report to its end. Others pause meanwhile, because a step counts on its pace.
-        self._link = asyncio.Lock()
+        # The finished store reads and writes that the engine thread has yet to collect, as (copy, is a read, succeeded).
+        self._results: list[tuple[Copy, bool, bool]] = []
         loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker))
 
     def wait_until_attached(self, seconds: float) -> None:
@@ -181,7 +176,6 @@ class RankStore(EngineSession):
         queued = self._copier.device.record_event()
         for copy in copies:
             self._count_started()
-            self._note_progress(copy, 0)
             after = step_start if copy.overlaps_step and step_start is not None else queued
             self._tasks.submit(tracing.run_resumed("kv.store.read", copy.request, self._read(copy, after)))
 
@@ -192,34 +186,29 @@ class RankStore(EngineSession):
             num_slots = len(copy.slots.get(self.access.pool, ())) if self.access else 0
             started = self._start(copy, self.share.select_writes(num_slots), self._copier.device.record_event(), to_engine=False)
             if started is None:
-                self._end(copy, is_complete=False)
+                self._end(copy, is_read=False, is_complete=False)
             else:
                 started.add_done_callback(partial(self._end_write, copy))
 
     def wait_briefly(self, seconds: float) -> None:
         """Wait up to ``seconds`` for a copy to or from the store to end. Return at once if a result is already waiting."""
         with self._ended:
-            self._ended.wait_for(lambda: self.has_results or not self._num_running, seconds)
-
-    def wait_for_reads(self, numbers: Collection[int], num_layers: float) -> None:
-        """Block until each of these reads has copied its first ``num_layers`` layers, or has ended."""
-        with self._ended:
-            self._ended.wait_for(lambda: all(self._num_layers_read.get(number, inf) >= num_layers for number in numbers))
+            self._ended.wait_for(lambda: self._results or not self._num_running, seconds)
 
     @property
     def has_results(self) -> bool:
-        return bool(self._results or self._fetched)
+        return bool(self._results)
 
     def take_results(self) -> tuple[Fetched, tuple[tuple[int, bool], ...]]:
         """Return and clear the requests whose store reads have ended, and the ID and success of each ended read or write."""
-        if not self.has_results:
+        if not self._results:
             return NOTHING_FETCHED, ()
         with self._ended:
-            results = tuple(self._results)
-            reads = self._fetched
+            results = self._results
             self._results = []
-            self._fetched = {}
-        return Fetched(frozenset(reads), frozenset(request for request in reads if not reads[request])), results
+        reads = {copy.request: is_complete for copy, is_read, is_complete in results if is_read}
+        fetched = Fetched(frozenset(reads), frozenset(request for request in reads if not reads[request]))
+        return fetched, tuple((copy.number, is_complete) for copy, _, is_complete in results)
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
@@ -277,46 +266,18 @@ class RankStore(EngineSession):
             report_off(OptionalFeature.STORE, "the engines that share it do not all have the same weights")
 
     async def _read(self, copy: Copy, after: DeviceEvent) -> None:
-        pieces = split_read(self.share.layout, len(copy.blocks), is_layerwise=copy.step_seconds > 0)
-        running: deque[Future[None] | None] = deque()
-        num_done = 0
-        is_reported = False
-        began = self._loop.time()
+        is_complete = False
+        max_blocks = max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
         try:
-            while num_done < len(pieces):
-                if not is_reported and self._link.locked():
-                    async with self._link:
-                        pass
-                # Keep the next piece queued, so that the link does not wait for this thread.
-                for piece in pieces[num_done + len(running) : num_done + _MAX_QUEUED_PIECES]:
-                    running.append(self._start(copy, piece.blocks, after, piece.layers, to_engine=True))
-                if not await self._finish_piece(copy, running.popleft()):
-                    break
-                num_done += 1
-                if num_done == len(pieces):  # Only the end releases the last layers, so that a step knows the result.
-                    break
-                self._note_progress(copy, pieces[num_done - 1].num_complete)
-                may_report = not (is_reported or self._link.locked())
-                if may_report and fits_in_step(pieces, num_done, self._loop.time() - began, copy.step_seconds):
-                    await self._link.acquire()
-                    is_reported = True
-                    self._report_read(copy, is_complete=True)
-            for started in running:
-                await self._finish_piece(copy, started)
+            for first in range(0, len(copy.blocks) or 1, max_blocks):
+                if (started := self._start(copy, slice(first, first + max_blocks), after, to_engine=True)) is None:
+                    return
+                await asyncio.gather(asyncio.wrap_future(started), return_exceptions=True)
+                if not self._has_succeeded(copy, started):
+                    return
+            is_complete = True
         finally:  # Report the end of the store read even if it failed, because vLLM keeps the request waiting until then.
-            with self._ended:
-                self._num_layers_read.pop(copy.number, None)
-                if not is_reported:
-                    self._report_read(copy, is_complete=num_done == len(pieces))
-                self._end(copy, is_complete=num_done == len(pieces))
-            if is_reported:
-                self._link.release()
-
-    async def _finish_piece(self, copy: Copy, started: Future[None] | None) -> bool:
-        if started is None:
-            return False
-        await asyncio.gather(asyncio.wrap_future(started), return_exceptions=True)
-        return self._has_succeeded(copy, started)
+            self._end(copy, is_read=True, is_complete=is_complete)
 
     def _unmap(self) -> None:
         """Unmap the store. No copy accesses its memory after this returns."""
@@ -339,13 +300,11 @@ class RankStore(EngineSession):
     def _with_order(self, worker: WorkerInfo) -> WorkerInfo:
         return replace(worker, pool_order=self.share.pool_order)
 
-    def _start(
-        self, copy: Copy, part: slice, after: DeviceEvent, layers: range | None = None, *, to_engine: bool
-    ) -> Future[None] | None:
+    def _start(self, copy: Copy, part: slice, after: DeviceEvent, *, to_engine: bool) -> Future[None] | None:
         """Start copying blocks between the engine's KV cache and the sidecar's store, and return a future for the result.
 
-        ``copy`` lists the blocks, and ``part`` and ``layers`` select what to copy now. Returns None if this rank is not attached
-        to any of the store's pools for which the copy was planned.
+        ``copy`` lists the blocks, and ``part`` selects which of them to copy now. Returns None if this rank is not attached to
+        any of the store's pools for which the copy was planned.
         """
         with self._copying:
             slots = copy.slots.get(self.access.pool) if self.access and self._engine else None
@@ -353,18 +312,9 @@ class RankStore(EngineSession):
                 return None
             blocks = copy.blocks[len(copy.blocks) - len(slots) :]
             start = self._copier.upload if to_engine else self._copier.download
-            engine = self._select_layers(self._engine, layers)
-            pages = self._select_layers(self._pages, layers)
-            started = start(PageCopy(engine, blocks[part], pages, slots[part]), after)
+            started = start(PageCopy(self._engine, blocks[part], self._pages, slots[part]), after)
             self._copies = [*(other for other in self._copies if not other.done()), started]
         return started
-
-    def _select_layers(self, arrays: Sequence[DevicePages], layers: range | None) -> Sequence[DevicePages]:
-        """Return the arrays of some layers. A head-major pool has all layers of one head, and then those of the next."""
-        num_layers = self.share.layout.layers
-        if layers is None or len(layers) == num_layers:
-            return arrays
-        return [array for index, array in enumerate(arrays) if index % num_layers in layers]
 
     def _has_succeeded(self, copy: Copy, done: Future[None]) -> bool:
         """Return whether a store read or write ended without an error, and the rank is still attached to the same store pool.
@@ -378,24 +328,14 @@ class RankStore(EngineSession):
         return error is None and (access := self.access) is not None and access.pool in copy.slots
 
     def _end_write(self, copy: Copy, done: Future[None]) -> None:
-        self._end(copy, is_complete=self._has_succeeded(copy, done))
+        self._end(copy, is_read=False, is_complete=self._has_succeeded(copy, done))
 
     def _count_started(self) -> None:
         with self._ended:
             self._num_running += 1
 
-    def _note_progress(self, copy: Copy, num_layers: int) -> None:
-        with self._ended:
-            self._num_layers_read[copy.number] = num_layers
-            self._ended.notify_all()
-
-    def _report_read(self, copy: Copy, *, is_complete: bool) -> None:
-        with self._ended:
-            self._fetched[copy.request] = is_complete
-            self._ended.notify_all()
-
-    def _end(self, copy: Copy, *, is_complete: bool) -> None:
+    def _end(self, copy: Copy, *, is_read: bool, is_complete: bool) -> None:
         with self._ended:
             self._num_running -= 1
-            self._results.append((copy.number, is_complete))
+            self._results.append((copy, is_read, is_complete))
             self._ended.notify_all()

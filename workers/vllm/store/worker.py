@@ -51,12 +51,11 @@ class StoreWorker:
         if not self._loop.is_closed():
             asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop).result()
 
-    def begin(self, plan: StorePlan, step_start: DeviceEvent | None = None, *, may_overlap: bool = False) -> None:
+    def begin(self, plan: StorePlan, step_start: DeviceEvent | None = None) -> None:
         if (access := plan.relays.get(self._rank)) is not None:
             self._indexes.submit([access], plan.orders)
         if plan.reads:
-            reads = plan.reads if may_overlap else (replace(copy, step_seconds=0.0) for copy in plan.reads)
-            self.pool.read(self._check_adapters(reads), step_start)
+            self.pool.read(self._check_adapters(plan.reads), step_start)
 
     def end(self, plan: StorePlan) -> None:
         if plan.writes:

@@ -11,15 +11,11 @@ from vllm.v1.core.sched.scheduler import Scheduler
 
 from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.connector import KvferryConnector
-from kvferry.workers.vllm.store import pieces
 from tests.fakes.device import EmulatedDevice
 
 __all__ = ["ConnectorAsOnGpu", "schedule_ahead"]
 
 _GATE_SECONDS = 120
-# Tiny reads are split by layer too.
-pieces._MIN_PIECE_BYTES = 1
-pieces._MIN_DESCRIPTOR_BYTES = 1
 
 
 class CheckedDevice(EmulatedDevice):

@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from kvferry.common.protocol.engine_report import REPORT_HEADER, EngineReport, parse_engine_report
-from kvferry.common.protocol.steps import StepMeter, StepTotals
+from kvferry.common.protocol.steps import StepTotals
 from kvferry.workers.resume.asgi import respond
 from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 from kvferry.workers.vllm.metrics.reporting import ReportMiddleware
@@ -31,9 +31,8 @@ class Engine:
 
     def __init__(self, *, is_pipelined=False, **requests):
         self.timer = PromptMeter()
-        meter = StepMeter()
-        self.recorder = StepRecorder(requests, meter.add, is_pipelined=is_pipelined)
-        self.totals = meter.totals
+        self.recorder = StepRecorder(requests, is_pipelined=is_pipelined)
+        self.totals = self.recorder.meter.totals
         self.run(-99, -98)
         self.run(-90, -75, first=(0, 9))
 
