@@ -95,7 +95,8 @@ HICACHE = replace(SPEC, model=Fingerprint("model", "weights", "float16, HiCache 
 
 
 def test_erase_of_a_tenant_removes_the_hicache_pages_that_name_no_tenant(erase, start):
-    sglang, vllm = start("sglang"), start("vllm")
+    sglang = start("sglang")
+    vllm = start("vllm")
     put(sglang, "", spec=HICACHE)
     put(sglang, "globex", spec=HICACHE)
     put(vllm, "")

@@ -20,7 +20,9 @@ class SmallDrive:
     def __init__(self, path, monkeypatch):
         self.path = path
         self.max_bytes = 8 << 20
-        pwrite, fallocate, fstatvfs = os.pwrite, os.posix_fallocate, os.fstatvfs
+        pwrite = os.pwrite
+        fallocate = os.posix_fallocate
+        fstatvfs = os.fstatvfs
 
         def write(fd, data, offset):
             self._require_room(fd, offset + len(data))
