@@ -31,7 +31,10 @@ _RECORD_SECONDS = 30 * 86400.0
 # A process that holds a record's lock for longer than a read at this rate would take is presumed frozen.
 _MIN_BYTES_PER_SECOND = 20e6
 _POLL_SECONDS = 0.01
+_WEIGHT_SUFFIXES = ("safetensors", "bin", "pt")
 _STARTED_AT = time.time()
+
+_noted: dict[Path, tuple[int, int, int]] = {}  # The version of each file before this process loaded it.
 
 
 def hash_files(paths: Sequence[Path]) -> list[str]:
@@ -44,6 +47,25 @@ def hash_files(paths: Sequence[Path]) -> list[str]:
         return list(threads.map(_hash_file, paths))
 
 
+def note_checkpoint(directory: Path) -> None:
+    """Remember the files in a directory from which this process is about to load weights, for :func:`require_unchanged`."""
+    for suffix in _WEIGHT_SUFFIXES:
+        for path in directory.glob(f"*.{suffix}"):
+            with suppress(OSError):
+                _noted[path] = _read_version(path)
+
+
+def require_unchanged() -> None:
+    """Forget the noted files. Raise ModelFilesError if one has changed, because its digest may not be of the loaded weights."""
+    noted = dict(_noted)
+    _noted.clear()
+    for path, version in noted.items():
+        with suppress(FileNotFoundError):
+            if _read_version(path) == version:
+                continue
+        raise ModelFilesError(f"{path} has changed while it was loaded", hint="Put each checkpoint into a new directory.")
+
+
 def start_hashing(find_files: Callable[[], Sequence[Path]]) -> None:
     """Hash files in the background while an engine loads them, so that :func:`hash_files` finds their records."""
 
@@ -53,6 +75,11 @@ def start_hashing(find_files: Callable[[], Sequence[Path]]) -> None:
                 _hash_file(path)
 
     threading.Thread(target=run, name="kvferry-hash", daemon=True).start()
+
+
+def _read_version(path: Path) -> tuple[int, int, int]:
+    status = path.stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _hash_file(path: Path) -> str:

@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from traceback import walk_stack
 from typing import Any
 
@@ -32,23 +33,26 @@ def register() -> None:
         from kvferry.workers.stacks import dynamo
 
         dynamo.register(protocols)
-    _start_hashing()
+    _prepare_identity()
+    os.register_at_fork(after_in_child=partial(_prepare_identity, is_forked=True))  # vLLM loads no plugins after a fork.
     _start_features()
 
 
-def _start_hashing() -> None:
-    """Hash the checkpoint while vLLM loads it, because the connector is created only afterwards.
+def _prepare_identity(*, is_forked: bool = False) -> None:
+    """Note the checkpoint's files and hash them while vLLM loads them, because the connector is created only afterwards.
 
-    An engine core or a worker loads its plugins with its configuration on the stack. Otherwise the connector reads the files.
+    An engine core or a worker starts with its configuration on the stack. A fork starts no thread, because it may be neither.
     """
     from kvferry.workers.vllm.compat.siblings import uses_kvferry
 
     configs = (frame.f_locals.get("vllm_config") for frame, _ in walk_stack(inspect.currentframe()))
     engine = next(filter(None, configs), None)
     if engine is not None and uses_kvferry(getattr(engine, "kv_transfer_config", None)):
-        from kvferry.workers.vllm.identity.checkpoints import start_hashing_checkpoint
+        from kvferry.workers.vllm.identity.checkpoints import note_model_files, start_hashing_checkpoint
 
-        start_hashing_checkpoint(engine)
+        note_model_files(engine)
+        if not is_forked:
+            start_hashing_checkpoint(engine)
 
 
 def _start_features() -> None:

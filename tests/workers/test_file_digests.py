@@ -11,7 +11,7 @@ import xxhash
 
 from kvferry.errors import ModelFilesError
 from kvferry.workers import file_digests
-from kvferry.workers.file_digests import hash_files, start_hashing
+from kvferry.workers.file_digests import hash_files, note_checkpoint, require_unchanged, start_hashing
 from tests.workers.conftest import wait_until
 
 CONTENT = bytes(range(256)) * 9000  # more than two chunks
@@ -128,3 +128,33 @@ def test_file_that_is_written_while_it_is_read_has_no_digest(weights, monkeypatc
     monkeypatch.setattr(os, "readv", read_and_write)
     with pytest.raises(ModelFilesError, match="written while"):
         hash_files([weights])
+
+
+@pytest.mark.parametrize("change", ["overwrite", "replace", "remove"])
+def test_checkpoint_that_changes_while_it_is_loaded_is_refused(tmp_path, change):
+    shard = tmp_path / "model.safetensors"
+    shard.write_bytes(CONTENT)
+    os.utime(shard, ns=(1, 1))
+    note_checkpoint(tmp_path)
+    if change == "overwrite":
+        shard.write_bytes(CONTENT[::-1])
+    elif change == "replace":
+        other = tmp_path / "other"
+        other.write_bytes(CONTENT[::-1])
+        os.utime(other, ns=(1, 1))
+        other.replace(shard)
+    else:
+        shard.unlink()
+    with pytest.raises(ModelFilesError, match="has changed while it was loaded"):
+        require_unchanged()
+
+
+def test_download_and_new_permissions_do_not_change_a_checkpoint(tmp_path):
+    first = tmp_path / "first.safetensors"
+    first.write_bytes(CONTENT)
+    note_checkpoint(tmp_path)
+    first.chmod(0o400)
+    second = tmp_path / "second.safetensors"
+    second.write_bytes(CONTENT)
+    require_unchanged()
+    assert hash_files([first, second]) == [DIGEST] * 2

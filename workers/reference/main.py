@@ -20,7 +20,7 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
-from kvferry.workers.file_digests import start_hashing
+from kvferry.workers.file_digests import note_checkpoint, require_unchanged, start_hashing
 from kvferry.workers.models import fingerprint, resolve_model, weight_files
 from kvferry.workers.reference.engine import Engine, EngineLimits
 from kvferry.workers.reference.kv_cache import KvCache, layout_of
@@ -48,6 +48,7 @@ def run(config: WorkerConfig) -> int:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.
     model_dir = resolve_model(config.model)
+    note_checkpoint(model_dir)
     start_hashing(lambda: weight_files(model_dir))
     model = load_model(model_dir, _dtype(config.dtype), ATTENTION, config.threads)
     log.info("loaded %s from %s", model.name, model_dir)
@@ -65,6 +66,7 @@ async def _serve(config: WorkerConfig, model: LoadedModel, model_dir: Path) -> N
     target = rpc.bind(server, config.listen, config.advertise)
     await server.start()
     info = _describe(config, model, model_dir, target)
+    require_unchanged()
     runner = _EngineRunner(config, model, info, service)
     session = asyncio.create_task(keep_attached(config.socket_dir, info, runner.attached, runner.detached))
     stopping = asyncio.create_task(stop.wait())

@@ -84,8 +84,7 @@ def _configure(server_args: Any) -> None:
     open_journal()
     report_failing_loops()
     _start_reports()
-    if server_args.load_format in FILE_FORMATS and multiprocessing.parent_process() is None:
-        _start_hashing(server_args.model_path, server_args.revision)
+    _prepare_identity(server_args.model_path, server_args.revision, server_args.load_format)
     if getattr(server_args, "use_ray", False):
         _prepare_ray_actors(server_args)
     if is_backend:
@@ -100,12 +99,15 @@ def _configure(server_args: Any) -> None:
 
 
 @cache
-def _start_hashing(model: str, revision: str | None) -> None:
-    """Hash the checkpoint in the launcher, which is idle while the schedulers load it."""
-    from kvferry.workers.file_digests import start_hashing
+def _prepare_identity(model: str, revision: str | None, load_format: str) -> None:
+    """Note the checkpoint's files. The launcher also hashes them, because it is idle while the schedulers load them."""
+    from kvferry.workers.file_digests import note_checkpoint, start_hashing
     from kvferry.workers.loaded_files import find_directory, find_safetensors
 
-    start_hashing(lambda: find_safetensors(find_directory(model, revision)))
+    directory = find_directory(model, revision)
+    note_checkpoint(directory)
+    if load_format in FILE_FORMATS and multiprocessing.parent_process() is None:
+        start_hashing(lambda: find_safetensors(directory))
 
 
 def _has_sidecar() -> bool:

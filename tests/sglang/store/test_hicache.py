@@ -1,13 +1,16 @@
 """SGLang instances share prefixes through the store. A failed read is recomputed, so every test asserts the storage hits."""
 
 import random
+import subprocess
+import sys
 import time
+from functools import partial
 
 import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from tests.sglang.support.servers import build_hicache_arguments, http, wait_until
+from tests.sglang.support.servers import build_hicache_arguments, http, ports, wait_until
 from tests.support.tiny_models import VOCAB_SIZE, copy_with_one_changed_byte, tiny_llama
 
 pytestmark = pytest.mark.timeout(1200)
@@ -103,3 +106,35 @@ def test_updated_weights_never_hit_older_kv(instances, model, tmp_path):
     wait_until(lambda: count_hits(server, updated, "update") == NUM_STORED, "the named weights use the store")
     update_weights(server, model, weight_version="default")
     assert count_hits(server, model, "update") == NUM_STORED
+
+
+@pytest.mark.extended
+def test_hit_in_the_own_cache_does_not_store_erased_pages_again(servers, model):
+    address = f"127.0.0.1:{next(ports)}"
+    sidecar = servers.start_sidecar("erased", f"--listen={address}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
+    server = servers.start_sglang("erased", *build_hicache_arguments(sidecar.socket_dir), f"--admin-api-key={ADMIN_KEY}").wait()
+    wait_until(lambda: count_hits(server, model, "erase") == NUM_STORED, "the prefix is stored")
+    command = sys.executable, "-m", "kvferry.cli", "blocks", "erase", f"--daemon={address}", "--everything", "--yes"
+    subprocess.run(command, check=True)
+    prompt = random.Random("erase").choices(range(VOCAB_SIZE), k=300)
+    for _ in range(3):
+        assert server.generate(prompt).json()["meta_info"]["cached_tokens"] >= NUM_STORED
+    wait_until(lambda: count_hits(server, model, "later") == NUM_STORED, "a later write has finished")
+    assert count_hits(server, model, "erase") == 0
+    server.kill()
+
+
+@pytest.mark.extended
+def test_backend_that_is_attached_later_waits_for_a_new_weight_version(servers, model):
+    sidecar = servers.start_sidecar("late", "--pool-bytes=1MiB", "--store-bytes=32MiB")
+    *flags, _, config = build_hicache_arguments(sidecar.socket_dir)
+    server = servers.start_sglang("late", *flags, f"--admin-api-key={ADMIN_KEY}").wait()
+    body = {"hicache_storage_backend": "dynamic", "hicache_storage_backend_extra_config_json": config.partition("=")[2]}
+    headers = {"Authorization": f"Bearer {ADMIN_KEY}"}
+    attach = partial(http.put, f"{server.url}/hicache/storage-backend", json=body, headers=headers)
+    wait_until(lambda: attach().is_success, "the backend is attached")
+    assert [count_hits(server, model, "late") for _ in range(3)] == [0, 0, 0]
+    assert "the weights are unidentified" in server.log.read_text()
+    post_as_admin(server, "/update_weight_version", new_version="named").raise_for_status()
+    wait_until(lambda: count_hits(server, model, "late") == NUM_STORED, "the named weights use the store")
+    server.kill()

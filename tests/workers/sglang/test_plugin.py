@@ -41,6 +41,8 @@ def test_only_a_configured_server_is_patched(monkeypatch, tmp_path, mode, backen
         hicache_storage_backend="dynamic" if storage else None,
         hicache_storage_backend_extra_config=storage or None,
         load_format="dummy",
+        model_path=str(tmp_path),
+        revision=None,
     )
     with mock.patch.dict("os.environ", {variable: "true"} if variable else {}, clear=True):
         plugin._configure(args)

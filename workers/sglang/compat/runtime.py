@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from traceback import walk_stack
 from typing import Any, TypeVar
 
 import torch
@@ -115,6 +117,11 @@ def reduce_to_min(scheduler: Any, values: Sequence[int]) -> list[int]:
     lowest = torch.tensor(values, device="cpu")
     torch.distributed.all_reduce(lowest, torch.distributed.ReduceOp.MIN, scheduler.attn_tp_cpu_group)
     return lowest.tolist()
+
+
+def is_attaching_storage() -> bool:
+    """Return whether the caller runs because a client attaches a storage backend to a running server."""
+    return any(frame.f_code.co_name == "attach_hicache_storage_wrapped" for frame, _ in walk_stack(inspect.currentframe()))
 
 
 def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callable[[], None]) -> None:

@@ -723,6 +723,7 @@ DIRECT_STAGES = list_names(
 STORAGE = (
     *RUNTIME,
     *list_names("to notice a new weight version", {SCHEDULER: "record_weight_version_change"}),
+    *list_names("to tell whether weight updates may have been missed", {SCHEDULER: "attach_hicache_storage_wrapped"}),
     *list_names(
         "to store HiCache's pages",
         {

@@ -20,6 +20,7 @@ from typing import Any
 from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
+from kvferry.workers.file_digests import require_unchanged
 from kvferry.workers.loaded_files import (
     RANK_PATTERN,
     find_consolidated,
@@ -55,7 +56,7 @@ class Identity:
         withdrawal_salt: See :mod:`kvferry.common.protocol.withdrawals`. It is None without that feature.
 
     Raises:
-        ModelFilesError: The model's config.json is not on this host.
+        ModelFilesError: The model's config.json is not on this host, or its weight files have changed since the start.
     """
 
     def __init__(self) -> None:
@@ -78,6 +79,10 @@ class Identity:
             with suppress(ModelFilesError, OSError):
                 base = _hash_other_files(self.model_dir, settings, dtype)
                 self._stale_version = None
+        if self._stale_version is None:
+            require_unchanged()
+        if runtime.is_attaching_storage():  # Nothing has watched the weights so far.
+            self._stale_version = str(get_serving().weight_version)
         scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
         quantization = ", ".join(filter(None, (base.quantization, model.quantization, scales)))
         self.fingerprint = replace(

@@ -14,7 +14,7 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.common.redact import redact
 from kvferry.errors import ModelFilesError
 from kvferry.workers import hub
-from kvferry.workers.file_digests import start_hashing
+from kvferry.workers.file_digests import note_checkpoint, require_unchanged, start_hashing
 from kvferry.workers.loaded_files import (
     RANK_PATTERN,
     find_consolidated,
@@ -110,6 +110,13 @@ def _read_tensor_names(shards: list[Path]) -> frozenset[str]:
     return frozenset(names)
 
 
+def note_model_files(engine: Any) -> None:
+    """Remember the files that vLLM is about to load, unless it has yet to download them. ``engine`` is its ``VllmConfig``."""
+    model = engine.model_config
+    with suppress(ModelFilesError):
+        note_checkpoint(model_directory(model.model, model.revision))
+
+
 def start_hashing_checkpoint(engine: Any) -> None:
     """Start hashing the safetensors files that vLLM is about to load. ``engine`` is its ``VllmConfig``."""
     model = engine.model_config
@@ -168,9 +175,11 @@ class Checkpoints:
     def identify_initial(self) -> WeightIdentity:
         """Return the identity of the weights that the engine has loaded at start."""
         try:
-            return self._identify_other_files() or self._check_loader() or self._identify_safetensors()
+            identity = self._identify_other_files() or self._check_loader() or self._identify_safetensors()
+            require_unchanged()
         except (ModelFilesError, OSError) as error:
             return unknown(str(error))
+        return identity
 
     def identify_reload(self, started_ns: int) -> WeightIdentity | None:
         """Return the weight identity after ``reload_weights``, which equals that of an engine started on the same files.

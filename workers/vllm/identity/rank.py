@@ -42,6 +42,9 @@ class RankWeights:
         """Return the report for vLLM's worker-to-scheduler handshake."""
         return self.report
 
+    def wait_for_identity(self) -> None:
+        """Block until the checkpoint's digest is known."""
+
     def refresh(self, view: WeightView) -> bool:
         """Before an engine step, update this rank's report to the scheduler of which model weights it has loaded.
 

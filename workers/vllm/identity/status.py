@@ -17,7 +17,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.workers.features import report_on
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header
-from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, combine_identities, unknown
+from kvferry.workers.vllm.identity.weights import PENDING, EngineWeights, WeightIdentity, combine_identities, unknown
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +82,8 @@ class CoreStatus:
             log.exception("the ranks did not report the state of their weights")
             identity = unknown("the ranks did not report")
             failure = "the ranks do not respond properly since a call failed" if self._has_rpc_failed else self._status.failure
+        if identity == PENDING:
+            self._sequences = None
         if identity.salt is not None:  # The scheduler would withdraw its report only at the next step.
             report_on(OptionalFeature.WEIGHT_IDENTITY)
         self._status = replace(identity.status, failure=failure, accepts_any_version=self._status.accepts_any_version)

@@ -12,8 +12,10 @@ follows.
 from __future__ import annotations
 
 import hashlib
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from functools import cache, cached_property
 from typing import Any
@@ -26,7 +28,7 @@ from kvferry.workers.vllm.identity.copies import WeightLabels
 from kvferry.workers.vllm.identity.inputs import Adapters
 from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.identity.status import RankStatus
-from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, unknown
+from kvferry.workers.vllm.identity.weights import PENDING, Origin, Update, WeightHistory, WeightIdentity, WeightReport, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
@@ -36,6 +38,8 @@ __all__ = ["WeightWatcher", "tensor_checksum"]
 _OBSERVABLE_BACKENDS = frozenset({"inproc", "ipc", "nccl", "sparse_nccl"})
 _MODEL = "model"
 _DRAFT = "draft model"
+# If the checkpoint's digest takes longer than this after the weights have loaded, the engine starts without sharing KV.
+_MAX_DIGEST_SECONDS = 5.0
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
 # Tensors are checksummed in chunks of this size, because a chunk needs twice its size in temporary device memory.
@@ -55,6 +59,7 @@ class WeightWatcher(RankWeights):
         self._engine = worker.vllm_config
         self._model = worker.get_model()
         self._is_asleep = False
+        self._initial: Future[WeightIdentity] = Future()
         super().__init__(self._engine, rank, version)
         self.on_update = on_update
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
@@ -86,6 +91,8 @@ class WeightWatcher(RankWeights):
             sleep=self._sleep,
             wake_up=self._wake_up,
         )
+        if self.report.identity == PENDING:
+            self._initial.add_done_callback(self._note_digest)
         worker.kvferry_set_weight_version = self.set_version
         worker.kvferry_get_weight_status = self._get_status
 
@@ -96,6 +103,11 @@ class WeightWatcher(RankWeights):
         """
         self._ensure_baseline()
         return self.report
+
+    def wait_for_identity(self) -> None:
+        if self._history.identity == PENDING:
+            wait([self._initial])
+            self._advance(self.report.num_checks)
 
     def set_version(self, version: object) -> None:
         """Name the weights that are loaded now. Operators call this as the worker RPC ``kvferry_set_weight_version``."""
@@ -108,6 +120,8 @@ class WeightWatcher(RankWeights):
         # Report the weights as unknown until an update has been identified. Reporting their previous identity could keep requests
         # away from this engine, which would then never run the step that identifies the new weights.
         is_outdated = self._in_session or bool(self._update.checksums)
+        if self._history.identity == PENDING and self._initial.done() and not is_outdated:
+            self._end_update()  # An idle engine runs no step that would notice.
         identity = unknown("a weight update has yet to be identified") if is_outdated else self._history.identity
         return RankStatus(identity, "; ".join(self._failures.values()))
 
@@ -137,10 +151,21 @@ class WeightWatcher(RankWeights):
         return WeightLabels(self._worker, self.checkpoints.config.revision, self._checksum_parameters)
 
     def _identify_initial(self) -> WeightIdentity:
-        return self._labels.identify_copy() or self.checkpoints.identify_initial()
+        if identity := self._labels.identify_copy():
+            return identity
+        threading.Thread(target=self._hash_checkpoint, name="kvferry-identity", daemon=True).start()
+        wait([self._initial], _MAX_DIGEST_SECONDS)
+        return self._initial.result() if self._initial.done() else PENDING
+
+    def _hash_checkpoint(self) -> None:
+        try:
+            self._initial.set_result(self.checkpoints.identify_initial())
+        except Exception as error:  # noqa: BLE001 - the future carries the error to the worker's thread
+            self._initial.set_exception(error)
 
     def _publish(self, report: WeightReport) -> None:
-        self._labels.export(report.identity)
+        if report.identity != PENDING:
+            self._labels.export(report.identity)
         super()._publish(report)
 
     def _identify(self) -> WeightIdentity:
@@ -148,6 +173,9 @@ class WeightWatcher(RankWeights):
             return unknown("a weight update has started and not finished")
         update = self._update
         self._update = Update()
+        # The identity after a partial update depends on the checkpoint's, so an update has to wait for it.
+        if self._history.identity == PENDING and (self._initial.done() or update.checksums):
+            self._history.reset(self._initial.result())
         self._history.apply(update)
         before = self._baseline
         self._baseline = self._checksum_parameters()
@@ -177,6 +205,9 @@ class WeightWatcher(RankWeights):
         self._history.reset(identity)
         self._may_have_changed = True
         self._baseline = None
+
+    def _note_digest(self, _: object) -> None:
+        self._may_have_changed = True
 
     def _count_swap(self) -> None:
         self._num_adapter_swaps += 1

@@ -15,7 +15,17 @@ from enum import StrEnum
 from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WeightStatus
 
-__all__ = ["EngineWeights", "Origin", "Update", "WeightHistory", "WeightIdentity", "WeightReport", "WeightView", "unknown"]
+__all__ = [
+    "PENDING",
+    "EngineWeights",
+    "Origin",
+    "Update",
+    "WeightHistory",
+    "WeightIdentity",
+    "WeightReport",
+    "WeightView",
+    "unknown",
+]
 
 _MAX_VERSION_CHARS = 200
 
@@ -67,6 +77,9 @@ class WeightIdentity:
 def unknown(reason: str) -> WeightIdentity:
     """Return the identity of weights whose KV must not be shared."""
     return WeightIdentity(Origin.UNKNOWN, reason)
+
+
+PENDING = unknown("the checkpoint's digest is still being computed")
 
 
 @dataclass(slots=True)

@@ -95,7 +95,8 @@ class WorkerConnector:
         if not awaits_snapshot:
             self._attach()
         elif self._context.weights is not None:
-            self._context.weights.start()  # Identify the weights now, because their files may change before the restore.
+            self._context.weights.wait_for_identity()  # The files may change before the restore.
+            self._context.weights.start()
 
     def unregister_cache(self) -> None:
         if self._is_attached:

@@ -159,5 +159,5 @@ def test_plugin_starts_hashing_the_checkpoint_of_an_engine_that_uses_kvferry(tmp
     vllm_config.load_config.load_format = load_format
     vllm_config.kv_transfer_config = {"kv_connector": connector}
     with mock.patch.object(checkpoints, "start_hashing") as start:
-        vllm_plugin._start_hashing()
+        vllm_plugin._prepare_identity()
     assert [call.args[0]() for call in start.mock_calls] == [[tmp_path / "model.safetensors"]] * is_hashed
