@@ -16,18 +16,21 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common import logs
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.types import RequestId
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.audit.layers import describe_layers
 from kvferry.workers.vllm.compat import nans as compat
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.zeroing import BlockZeroing
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
+from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm.compat.types import Request, Step
     from kvferry.workers.vllm.roles.scheduler import SchedulerContext
     from kvferry.workers.vllm.roles.worker import WorkerContext
+    from kvferry.workers.vllm.worker_side import WorkerSide
 
 log = logging.getLogger(__name__)
 
@@ -160,6 +163,8 @@ class NanRecovery(SchedulerHooks):
 
 def start_in_rank(context: WorkerContext) -> None:
     setup = context.setup
+    if setup.vllm_config.model_config.runner_type != "generate":
+        raise FeatureUnavailableError("a pooling model samples no tokens", is_expected=True)
     worker = require_on_stack("WorkerBase")
 
     def find_bad_blocks(groups: Sequence[Sequence[int]]) -> set[int]:
@@ -172,6 +177,16 @@ def start_in_rank(context: WorkerContext) -> None:
 
     compat.report_nans(worker.model_runner)
     setattr(worker, _METHOD, find_bad_blocks)
+
+
+def guard_rank(context: WorkerContext, _: str) -> WorkerHooks | None:
+    """Keep KV that nothing checks out of the store, unless the operator has chosen to do without the check."""
+    return None if OptionalFeature.NAN_RECOVERY in context.features.left_out else _ReadOnlyStore()
+
+
+class _ReadOnlyStore(WorkerHooks):
+    def attach(self, side: WorkerSide) -> None:
+        side.may_write_store = False
 
 
 def _ask_rank(worker: Any, groups: Sequence[Sequence[int]]) -> list[int]:

@@ -50,7 +50,7 @@ from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import NOTHING_FETCHED, RankStore
-from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies
+from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies, refuse_writes
 from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["RankReport", "WorkerSide", "find_device_cache"]
@@ -119,6 +119,7 @@ class WorkerSide:
 
     Attributes:
         idle_affinity: If set, it confines the rank's thread to one core during empty steps.
+        may_write_store: If it is false, each write to the store fails.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -207,6 +208,7 @@ class WorkerSide:
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
         self.idle_affinity: IdleAffinity | None = None
+        self.may_write_store = True
         self._relocate_cache()
 
     def close(self) -> None:
@@ -244,6 +246,8 @@ class WorkerSide:
         if not is_current:
             self._follow_weights()
             plan = replace(plan, stored=refuse_copies(plan.stored))
+        if plan.stored.writes and not self.may_write_store:
+            plan = replace(plan, stored=refuse_writes(plan.stored))
         if not (plan.prompts or plan.started or plan.loads):
             return plan
         prompts, started = (

@@ -125,16 +125,19 @@ async def test_kv_is_handed_off_between_two_vllm_versions(deployment, tmp_path, 
         await eventually(reads_the_other_store, "a hit on the other release's blocks", 60)
 
 
-@pytest.mark.parametrize("pooling", ["MEAN", "ALL"])
-async def test_pooling_over_all_tokens_reads_no_stored_kv(deployment, tmp_path, pooling):
-    """vLLM turns its prefix cache off for the whole model in the first case, and for each request in the second."""
-    task, kind = ("embed", "seq") if pooling == "MEAN" else ("token_embed", "tok")
+@pytest.mark.parametrize("pooling", ["MEAN", "ALL", "LAST"])
+async def test_pooling_model_shares_no_kv_through_the_store(deployment, tmp_path, pooling):
+    """Nothing checks its KV for NaN. vLLM also turns its prefix cache off for the model with MEAN, and per request with ALL."""
+    task, kind = ("token_embed", "tok") if pooling == "ALL" else ("embed", "seq")
     config = f'--pooler-config={{"task":"{task}","{kind}_pooling_type":"{pooling}"}}'
     instance = await deployment.start("single", llama(tmp_path), f"--runner=pooling --convert=embed --max-model-len=256 {config}")
     await ready([str(instance.http.base_url).rstrip("/")])
     [prompt] = make_prompts("pooling", 1, 40)
     async with instance.counts(fetched=0, lost=0):
-        responses = [await instance.post("/pooling", model="tiny", input=prompt, task=task) for _ in range(3)]
+        responses = []
+        for _ in range(3):
+            responses.append(await instance.post("/pooling", model="tiny", input=prompt, task=task))
+            await instance.reset_prefix_cache()
     first, *others = (response.json()["data"][0]["data"] for response in responses)
     assert others == [first] * 2
 

@@ -209,7 +209,8 @@ _RESTART = "to compute a request with NaNs again"
 
 NAN_RECOVERY = Feature(
     OptionalFeature.NAN_RECOVERY,
-    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached, stored and handed off like any other.",
+    without="KV with [NaNs](../operate/withdraw.md#a-passing-nan) is cached and handed off like any other. "
+    "The instance writes to the store only if `KVFERRY_FEATURES` has left this feature out.",
     needs=(
         *_ZEROING_NEEDS,
         Need("vllm.v1.outputs:ModelRunnerOutput.num_nans_in_logits", _FLAG),
@@ -239,6 +240,7 @@ NAN_RECOVERY = Feature(
         Part(
             Place.WORKER,
             needs=(
+                Need(f"{names.MODEL_CONFIG}runner_type", "to tell whether the model generates"),
                 Need(f"{names.WORKER_BASE}model_runner", _FLAG),
                 Need("vllm.v1.worker.gpu.sample.output:SamplerOutput.num_nans", _FLAG),
                 *declare_needs(_FLAG, {"vllm.v1.worker.gpu.input_batch:InputBatch.": "num_reqs query_start_loc"}),
@@ -264,6 +266,7 @@ NAN_RECOVERY = Feature(
                 ),
             ),
             start=nans.start_in_rank,
+            guard=nans.guard_rank,
         ),
     ),
 )

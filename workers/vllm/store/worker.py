@@ -17,7 +17,7 @@ from kvferry.workers.vllm.store.index import Indexes
 from kvferry.workers.vllm.store.messages import Copy, StorePlan, StoreReport
 from kvferry.workers.vllm.store.rank import Fetched, RankStore
 
-__all__ = ["StoreWorker", "refuse_copies"]
+__all__ = ["StoreWorker", "refuse_copies", "refuse_writes"]
 
 # How long an empty step waits for a store copy or RPC instead of spinning. It is short, because it delays new requests.
 _IDLE_STEP_SECONDS = 0.005
@@ -28,8 +28,15 @@ def refuse_copies(plan: StorePlan) -> StorePlan:
 
     Use it if the model's weights have changed since the scheduler planned the step.
     """
-    reads, writes = (tuple(replace(copy, slots={}) for copy in copies) for copies in (plan.reads, plan.writes))
-    return replace(plan, reads=reads, writes=writes)
+    return refuse_writes(replace(plan, reads=_refuse(plan.reads)))
+
+
+def refuse_writes(plan: StorePlan) -> StorePlan:
+    return replace(plan, writes=_refuse(plan.writes))
+
+
+def _refuse(copies: Iterable[Copy]) -> tuple[Copy, ...]:
+    return tuple(replace(copy, slots={}) for copy in copies)
 
 
 class StoreWorker:
