@@ -442,11 +442,14 @@ class Acquired:
 
     ``restored`` counts the last of those hits that the call brought from disk, from peers and from objects, in that order. It
     is empty if there were none, or if the sidecar is of an earlier release.
+
+    ``erased_at`` is the stamp of the latest erase that covers the request, or 0. The worker must not store older KV of its own.
     """
 
     blocks: tuple[BlockId, ...]
     cached_blocks: int
     restored: tuple[int, ...] = ()
+    erased_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -3160,7 +3160,10 @@ class AcquireResponse(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     CACHED_BLOCKS_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
+    ERASED_AT_FIELD_NUMBER: _builtins.int
     cached_blocks: _builtins.int
+    erased_at: _builtins.int
+    """The stamp at which this sidecar applied the latest erase of the request's tenant or weights, or 0."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -3173,10 +3176,11 @@ class AcquireResponse(_message.Message):
         blocks: _abc.Iterable[_builtins.int] | None = ...,
         cached_blocks: _builtins.int = ...,
         restored: _abc.Iterable[_builtins.int] | None = ...,
+        erased_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cached_blocks", b"cached_blocks", "restored", b"restored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cached_blocks", b"cached_blocks", "erased_at", b"erased_at", "restored", b"restored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -246,7 +246,7 @@ RESERVE = derive(
     keys=read_keys,
     retention_seconds=read_retention,
 )
-RESERVED = derive(daemon_pb2.ReserveResponse, control.Acquired, omit=["restored"])
+RESERVED = derive(daemon_pb2.ReserveResponse, control.Acquired, omit=["restored", "erased_at"])
 RESERVE_PART = derive(
     daemon_pb2.ReservePartRequest,
     control.ReservePart,
@@ -254,7 +254,7 @@ RESERVE_PART = derive(
     owner=read_name,
     keys=read_keys,
 )
-RESERVED_PART = derive(daemon_pb2.ReservePartResponse, control.Acquired, omit=["restored"])
+RESERVED_PART = derive(daemon_pb2.ReservePartResponse, control.Acquired, omit=["restored", "erased_at"])
 COMMIT = derive(daemon_pb2.CommitRequest, control.Seal, omit=["after"], owner=read_name, keys=read_keys)
 PROBE_BLOCKS = derive(daemon_pb2.ProbeBlocksRequest, tuple[BlockKey, ...], keys=read_keys)
 DELETE_BLOCKS = derive(daemon_pb2.DeleteBlocksRequest, tuple[BlockKey, ...], keys=read_keys)

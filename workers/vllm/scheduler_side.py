@@ -39,7 +39,7 @@ from kvferry.workers.vllm.handoff.params import Renewals, Source, source_of
 from kvferry.workers.vllm.handoff.prefills import PrefillPlanner
 from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
-from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
+from kvferry.workers.vllm.identity.weights import PENDING, EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.metadata import Load, SidecarStatus, StepPlan
 from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Record, RecordTable, RequestView, Wait
@@ -168,6 +168,7 @@ class SchedulerSide:
             self._adapters,
             has_events=self._has_events,
             may_wait=not self._topology.is_lockstep,
+            on_erase=self._drop_erased_kv,
         )
 
     def count_reserved_blocks(self) -> int:
@@ -589,13 +590,26 @@ class SchedulerSide:
     def _isolate_stale_kv(self) -> None:
         """Purge vLLM's prefix cache after a weight update or a withdrawal, so that its KV is not shared under the new keys."""
         self.store.reset()
-        self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
+        self._evict_prefix_cache()
         if self.stale_embeddings is not None:
             self.stale_embeddings.note_change()
         for record in self._records.unfinished.values():
             # A request that keeps KV or embeddings from the old weights taints all blocks that it computes from now on.
-            if record.request.num_computed_tokens or is_loading(record.request) or not self._avoid_stale_embeddings(record):
+            if _has_kv(record.request) or not self._avoid_stale_embeddings(record):
                 _isolate(record)
+
+    def _drop_erased_kv(self) -> None:
+        """Keep the engine's KV out of the store after an erase. All of it goes, because vLLM's blocks do not name a tenant."""
+        log.info("dropping the prefix cache, because the store was erased")
+        self.store.release_blocks()
+        self._evict_prefix_cache()
+        for record in self._records.unfinished.values():
+            if _has_kv(record.request):
+                _isolate(record)
+                self.store.abandon(record.id)
+
+    def _evict_prefix_cache(self) -> None:
+        self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
 
     def _read_source(self, request: Request) -> Source | None:
         """Return the prefill instance that a new request's ``kv_transfer_params`` name, or None if there is no usable one."""
@@ -627,6 +641,10 @@ class SchedulerSide:
                 prefill.is_cut = True
 
 
+def _has_kv(request: Request) -> bool:
+    return bool(request.num_computed_tokens) or is_loading(request)
+
+
 def _isolate(record: Record) -> None:
     """Keep a request's KV out of hand-offs and the store. A random cache salt also hides it in the prefix cache."""
     record.is_stale = True
@@ -635,7 +653,9 @@ def _isolate(record: Record) -> None:
 
 
 def _report_identity(identity: WeightIdentity) -> None:
-    if identity.salt is None:
+    if identity == PENDING:
+        report_off(OptionalFeature.WEIGHT_IDENTITY, f"{identity.value}. KV is shared once it is known.", is_expected=True)
+    elif identity.salt is None:
         report_off(
             OptionalFeature.WEIGHT_IDENTITY,
             f"the weights cannot be identified: {identity.value}. "

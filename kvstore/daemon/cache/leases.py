@@ -23,7 +23,7 @@ from kvferry.kvstore.daemon.cache.deleter import Deleter
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.daemon.cache.members import Members
 from kvferry.kvstore.daemon.cache.writes import add_tail
-from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.order.gate import Gate, hash_tenant
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.puller import Puller
@@ -161,7 +161,8 @@ class Leases:
         self.pending_writes.begin(request.owner, request.keys, acquired.cached_blocks, is_computed=request.skip_restore)
         self.links.salt = request.key_salt
         asyncio.get_running_loop().call_soon(self.links.record, request.owner, request.keys, request.engine_hashes)
-        return acquired
+        erased_at = self.gate.order.floors.find_cutoff(self.state.generation.store.weights, hash_tenant(request.namespace))
+        return replace(acquired, erased_at=erased_at) if erased_at else acquired
 
     def open_grant(self, request: OpenGrant) -> Grant:
         """Hold the cached prefix of a prompt that the worker will decode, and let a peer write the rest."""

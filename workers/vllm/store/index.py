@@ -91,6 +91,7 @@ class _Part:
     after: BlockKey | None = None
     slots: tuple[BlockId, ...] = ()
     num_sealed: int = 0
+    erased_at: int = 0
 
 
 @dataclass(slots=True)
@@ -334,7 +335,8 @@ class _Index:
             self._publish(prompt, 0)
         if chains.tailed and hit:
             hit, tail = (0, ()) if find.skip_restore else await self._find_tail(prompt, HIT_TAIL, prompt.units, 1, hit)
-        answer = Answer(access.pool, find.request, CHAIN, chain.slots, chain.num_sealed, hit, tail, digest, restored=restored)
+        answer = Answer(access.pool, find.request, CHAIN, chain.slots, chain.num_sealed, hit, tail, digest)
+        answer = replace(answer, restored=restored, erased_at=chain.erased_at)
         if chains.lookahead and not find.skip_restore and hit < len(prompt.units):
             earlier_units = hash_prompt(*root, inputs.token_ids, encoded, inputs.earlier_media)
             with suppress(KvferryError):
@@ -434,7 +436,7 @@ class _Index:
         )
         part.after = self._chains.get_anchor(prompt.units, max(order.boundaries))
         await self._acquire(prompt, part, skip_restore=True)
-        return Answer(self._access.pool, order.request, order.part, part.slots, part.num_sealed)
+        return Answer(self._access.pool, order.request, order.part, part.slots, part.num_sealed, erased_at=part.erased_at)
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
@@ -465,6 +467,7 @@ class _Index:
         acquired = await self._calls.call(api.ACQUIRE, request)
         part.slots = acquired.blocks
         part.num_sealed = acquired.cached_blocks
+        part.erased_at = acquired.erased_at
         return acquired
 
     async def _seal(self, prompt: _Prompt, order: Seal) -> None:

@@ -173,6 +173,7 @@ class Answer:
         restored: How many of the cached blocks the lookup fetched from disk, from peers and from object storage.
         earlier: Further blocks of the prefix, which an earlier kvferry release stored under other keys. They are read in place of
             the ``slots`` that follow the cached ones.
+        erased_at: The time of the latest erase of the request's tenant or weights, in Unix nanoseconds, or 0.
     """
 
     pool: str
@@ -186,6 +187,7 @@ class Answer:
     number: int = 0
     restored: tuple[int, ...] = ()
     earlier: tuple[BlockId, ...] = ()
+    erased_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)

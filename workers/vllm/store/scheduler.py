@@ -7,7 +7,7 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 
@@ -55,6 +55,7 @@ class StoreScheduler:
         has_events: Whether to publish KV cache events for stored blocks. They are published only for full-attention models, and
             only for text prompts without a LoRA adapter.
         may_wait: Whether scheduling a step may block briefly for the results of store lookups and allocations.
+        on_erase: Called when a pool reports a new erase. It must keep the engine's present KV out of the store.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class StoreScheduler:
         *,
         has_events: bool,
         may_wait: bool = True,
+        on_erase: Callable[[], None] = lambda: None,
     ) -> None:
         self.chains = Chains(groups)
         self._blocks = EngineBlocks(pool)
@@ -75,6 +77,8 @@ class StoreScheduler:
         self._num_ranks = num_ranks
         self._media = media
         self._adapter_files = adapters
+        self._on_erase = on_erase
+        self._erased_at = time.time_ns()  # The engine has no KV from before this time.
         self._adapters: Mapping[int, str | None] = {}
         self._has_events = has_events and groups.has_all_tokens
         self._events = EventAggregator(1)
@@ -204,9 +208,12 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         self.follow_prompt(request)
         should_wait = self._should_wait(request, num_cached)
+        erased_at = self._erased_at
         while (hit := self._planner.get_hit(name)) is None and self._collect(may_wait=should_wait):
             pass
         if hit is None and should_wait:
+            return None
+        if self._erased_at != erased_at:  # The cached tokens have just been dropped.
             return None
         hit = hit or 0
         self._tails.request_states(name, request, max(num_cached, hit * self.chains.unit_tokens))
@@ -295,6 +302,10 @@ class StoreScheduler:
         """Update the scheduler's state with the KV store lookups, allocations and block copies that have finished."""
         if report.adapters is not None:
             self._adapters = report.adapters
+        erased_at = max((answer.erased_at for answer in report.answers), default=0)
+        if erased_at > self._erased_at:
+            self._erased_at = erased_at
+            self._on_erase()
         self._planner.apply(report)
         self._events.follow(change for generation, change in report.changes if generation == self._generation)
         self._send_orders()
