@@ -120,6 +120,7 @@ class WorkerSide:
     Attributes:
         idle_affinity: If set, it confines the rank's thread to one core during empty steps.
         may_write_store: If it is false, each write to the store fails.
+        on_cache_moved: Called after a KV cache in CPU memory has got other addresses.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -209,6 +210,7 @@ class WorkerSide:
         self._held: list[LoadHold] = []
         self.idle_affinity: IdleAffinity | None = None
         self.may_write_store = True
+        self.on_cache_moved: Callable[[], None] = lambda: None
         self._relocate_cache()
 
     def close(self) -> None:
@@ -471,6 +473,7 @@ class WorkerSide:
             memory.copy_(current[:size])
             for view in self._cache.list_tensors():
                 view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
+        self.on_cache_moved()
         where = "the sidecar's arena" if attachment else "the engine's private memory"
         log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
 

@@ -39,6 +39,13 @@ class BlockZeroing:
         log.info("zeroing KV blocks before their reuse from now on, because some may hold NaNs")
 
 
+def follow_cache(worker: Any) -> None:
+    """Rebuild the runner's zeroer, if it has one, after the KV cache has moved. It would write to the old addresses."""
+    runner = getattr(worker, "model_runner", None)
+    if runner is not None and getattr(runner, "kv_block_zeroer", None) is not None:
+        runner._init_kv_zero_meta()
+
+
 def _prepare_rank(worker: Any) -> bool:
     """Return whether the rank can zero blocks. An error would end every engine of the model at once."""
     try:

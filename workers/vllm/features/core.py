@@ -227,6 +227,11 @@ _SCHEDULER = (
 
 _WORKER = (
     *declare_needs(
+        "to keep vLLM from zeroing blocks where a moved CPU cache has been",
+        {"vllm.v1.worker.worker_base:": "WorkerBase", "vllm.v1.worker.gpu.model_runner:GPUModelRunner.": "kv_block_zeroer"},
+        is_optional=True,
+    ),
+    *declare_needs(
         "to place a rank",
         {
             "vllm.distributed.parallel_state:": "get_tp_group get_pp_group get_pcp_group",

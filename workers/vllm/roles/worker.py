@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common import tracing
@@ -14,7 +15,8 @@ from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.check import check_layers, check_worker
-from kvferry.workers.vllm.compat.runtime import get_process_groups
+from kvferry.workers.vllm.compat.runtime import find_on_stack, get_process_groups
+from kvferry.workers.vllm.compat.zeroing import follow_cache
 from kvferry.workers.vllm.features import ADAPTER, Place
 from kvferry.workers.vllm.features.hooks import WorkerHooks
 from kvferry.workers.vllm.identity.rank import RankWeights
@@ -214,6 +216,7 @@ class WorkerConnector:
             weights=context.weights,
             features_left_out=context.features.left_out,
         )
+        self.side.on_cache_moved = partial(follow_cache, find_on_stack("WorkerBase"))
         self._is_attached = True
         for attach in self._hooks.attach:
             attach(self.side)
