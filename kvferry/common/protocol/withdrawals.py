@@ -35,7 +35,7 @@ class Withdrawal(msgspec.Struct, frozen=True):
         stamp: Unix microseconds.
         cause: A clause that can follow "because".
         is_lifted: The instance may serve again. The KV stays withdrawn.
-        start_id: If set, the withdrawal is lifted once the engine has another one.
+        start_id: If set, the withdrawal is lifted once the engine has another one, or other weights than ``weights``.
     """
 
     label: str
@@ -45,6 +45,7 @@ class Withdrawal(msgspec.Struct, frozen=True):
     cause: str
     is_lifted: bool = False
     start_id: int = 0
+    weights: str = ""
 
     @property
     def key(self) -> str:

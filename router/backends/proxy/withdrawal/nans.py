@@ -126,7 +126,7 @@ class NanWatcher:
         if evidence.is_testing or waited < _CANARY_SECONDS:
             return False
         if monitor.client.name in self._registry.withdrawn:
-            return self._has_restarted(monitor)
+            return self._may_be_cured(monitor)
         outbreak = self._outbreaks.get(get_base_models(monitor)[0])
         if outbreak is None or not self._is_ready(monitor):
             return False
@@ -135,26 +135,28 @@ class NanWatcher:
         may_be_source = outbreak.last_at > evidence.tested_at and waited >= _RECENT_SECONDS
         return evidence.nans_at > evidence.tested_at or is_undecided or may_be_source
 
-    def _has_restarted(self, monitor: ProxyMonitor) -> bool:
+    def _may_be_cured(self, monitor: ProxyMonitor) -> bool:
+        """Return whether an instance that was withdrawn for NaNs has restarted or has got other weights."""
         withdrawal = self._keeper.find_exclusion(monitor)
         if withdrawal is None or not withdrawal.start_id:
             return False
-        return _get_start_id(monitor) not in (0, withdrawal.start_id)
+        return _get_start_id(monitor) not in (0, withdrawal.start_id) or monitor.weight_name not in ("", withdrawal.weights)
 
     async def _examine(self, monitor: ProxyMonitor, evidence: _Instance) -> None:
         evidence.is_testing = True
         evidence.tested_at = self._now()
         evidence.result = Result.UNKNOWN
         start_id = _get_start_id(monitor)
+        weights = monitor.weight_name
         try:
             evidence.result = await self._test(monitor)
             if self._keeper.find_exclusion(monitor):
                 # A withdrawn SGLang decode instance gets no hand-off, so it cannot pass.
-                if self._has_restarted(monitor) and evidence.result is not Result.NAN:
+                if self._may_be_cured(monitor) and evidence.result is not Result.NAN:
                     self._keeper.lift(monitor.instance.label, monitor.instance.name)
             elif evidence.result is Result.NAN and await self._confirm(monitor) and not await self._keeper.is_withdrawn(monitor):
                 withdrawal = self._keeper.draft(monitor, f"{monitor.instance.label} computed NaN for a test prompt")
-                await self._withdraw(replace(withdrawal, start_id=start_id))
+                await self._withdraw(replace(withdrawal, start_id=start_id, weights=weights))
         finally:
             evidence.is_testing = False
 
