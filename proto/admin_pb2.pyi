@@ -3766,6 +3766,7 @@ class UpdateWeightsRequest(_message.Message):
     LIKE_INSTANCE_FIELD_NUMBER: _builtins.int
     CLEAR_FIELD_NUMBER: _builtins.int
     BACKGROUND_FIELD_NUMBER: _builtins.int
+    HOLD_REQUESTS_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """Needed if the fleet serves several."""
     version: _builtins.str
@@ -3784,6 +3785,8 @@ class UpdateWeightsRequest(_message.Message):
     """Let any weights serve again."""
     background: _builtins.bool
     """Return at once. Follow the operation with GetOperation."""
+    hold_requests: _builtins.bool
+    """Want `version` even if the model cannot serve it yet. Its requests then wait until the caller has updated the instances."""
     def __init__(
         self,
         *,
@@ -3796,10 +3799,11 @@ class UpdateWeightsRequest(_message.Message):
         like_instance: _builtins.str = ...,
         clear: _builtins.bool = ...,
         background: _builtins.bool = ...,
+        hold_requests: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "checkpoint", b"checkpoint", "clear", b"clear", "handle", b"handle", "in_flight", b"in_flight", "like_instance", b"like_instance", "model", b"model", "rolling", b"rolling", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "checkpoint", b"checkpoint", "clear", b"clear", "handle", b"handle", "hold_requests", b"hold_requests", "in_flight", b"in_flight", "like_instance", b"like_instance", "model", b"model", "rolling", b"rolling", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from urllib.parse import unquote
 
 import msgspec
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 
-from kvferry.common.protocol.wanted_weights import PATH, REVISION_HEADER, Copy, Query, Reply
+from kvferry.common.protocol.wanted_weights import PATH, REQUIRED_HEADER, REVISION_HEADER, Copy, Query, Reply
 from kvferry.errors import ModelFilesError
-from kvferry.workers.loaded_files import find_consolidated, find_safetensors
+from kvferry.workers.loaded_files import find_consolidated, find_directory, find_safetensors
 from kvferry.workers.models import hash_weight_files
-from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, read_body, respond
+from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
+from kvferry.workers.tensor_fit import find_misfit, read_checkpoint, read_model
 from kvferry.workers.withdrawal.middleware import is_signed
 
 
 class WantedWeightsMiddleware:
     """Serves :mod:`kvferry.common.protocol.wanted_weights`. Each API server has its own copy, which routers keep current.
 
-    ``model`` is the checkpoint from which the engine started. If it is a local directory, later ones must fit its shapes.
+    ``model`` is the checkpoint from which the engine started. If its files are on this host, later ones must replace its tensors.
     """
 
     def __init__(self, app: App, model: str = "") -> None:
         self._app = app
         self._model = model
         self._copy = Copy()
+        self._origin = ""
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         path = scope["path"] if scope["type"] == "http" else ""
@@ -49,7 +53,29 @@ class WantedWeightsMiddleware:
         if query.copy.revision > self._copy.revision:
             self._copy = query.copy
         digest, problem = await asyncio.to_thread(_examine, query.checkpoint, self._model) if query.checkpoint else ("", "")
-        await respond(send, 200, msgspec.json.encode(Reply(self._copy, digest, problem)))
+        origin = "" if query.checkpoint is None else await asyncio.to_thread(self._hash_origin)
+        await respond(send, 200, msgspec.json.encode(Reply(self._copy, digest, problem, origin)))
+
+    def _hash_origin(self) -> str:
+        if self._model and not self._origin:
+            self._origin, _ = _examine(str(find_directory(self._model, None)))
+        return self._origin
+
+
+class RequiredWeightsMiddleware:
+    """Refuses a router's request if the weights have changed since its last health check. ``has_weights`` takes a version."""
+
+    def __init__(self, app: App, has_weights: Callable[[str], Awaitable[bool]]) -> None:
+        self._app = app
+        self._has_weights = has_weights
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        required = get_header(scope, REQUIRED_HEADER.encode()) if scope["type"] == "http" else ""
+        if required and not await self._has_weights(unquote(required)):
+            # Routers take this for a pause, so they run the request elsewhere and blame no instance.
+            await respond(send, 503, b'{"error": {"message": "Generation is paused until the instance has the wanted weights"}}')
+        else:
+            await self._app(scope, receive, send)
 
 
 def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
@@ -61,37 +87,19 @@ def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
             return "", "it is not a directory" if is_local else ""
         if any(directory.glob("*.safetensors*")):
             digest = hash_weight_files(_list_candidates(directory))
-            misfit = _find_misfit(directory, Path(model)) if model else ""
+            misfit = _find_misfit(directory, model) if model else ""
             return "" if misfit else digest, misfit
         has_other_format = any(each.suffix in (".bin", ".gguf", ".pt", ".pth", ".tensors") for each in directory.iterdir())
         return "", "" if has_other_format else "it has no weight files"
     except ModelFilesError as error:
         return "", error.why or error.what
-    except (OSError, ValueError) as error:
+    except (OSError, SafetensorError, ValueError) as error:
         return "", getattr(error, "strerror", None) or "it is not a valid path"
 
 
-def _find_misfit(checkpoint: Path, model: Path) -> str:
-    """Describe a tensor whose shape is not the model's. vLLM would load a part of a larger one, and generate wrong text."""
-    try:
-        expected = _read_shapes(model)
-    except (ModelFilesError, OSError, SafetensorError):  # A trainer may have removed or overwritten the first checkpoint.
-        return ""
-    for (name, dtype), shape in _read_shapes(checkpoint).items():
-        if expected.get((name, dtype), shape) != shape:
-            return f"its tensor {name!r} has the shape {shape}, but the model's has {expected[name, dtype]}"
-    return ""
-
-
-def _read_shapes(directory: Path) -> dict[tuple[str, str], list[int]]:
-    """Return the shapes of a checkpoint's tensors by name and dtype, because quantization can change a shape."""
-    shapes = {}
-    for path in _list_candidates(directory):
-        with safe_open(path, framework="numpy") as file:
-            for name in file.keys():  # noqa: SIM118 - the file is not iterable
-                tensor = file.get_slice(name)
-                shapes[name, tensor.get_dtype()] = tensor.get_shape()
-    return shapes
+def _find_misfit(checkpoint: Path, model: str) -> str:
+    expected = read_model(find_directory(model, None))
+    return find_misfit(expected, read_checkpoint(checkpoint, is_tied=expected.is_tied))
 
 
 def _list_candidates(directory: Path) -> list[Path]:

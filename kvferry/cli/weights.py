@@ -19,6 +19,7 @@ def run(config: WeightsConfig) -> int:
         checkpoint=config.checkpoint,
         handle=config.handle,
         like_instance=config.like,
+        hold_requests=config.hold_requests,
         clear=config.clear,
         rolling=config.rolling,
         in_flight=config.in_flight,

@@ -200,6 +200,9 @@ class WeightsConfig(AdminClientOptions):
     like: str = option(
         "", "Instead of VERSION, want the weights that this instance has.", variable="WEIGHTS_LIKE", metavar="NAME"
     )
+    hold_requests: bool = option(
+        False, "Want VERSION before the instances have it, so that requests wait for it.", variable="WEIGHTS_HOLD_REQUESTS"
+    )
     clear: bool = option(False, "Let any weights serve again.", variable="WEIGHTS_CLEAR")
     model: str = option("", "The model, if the fleet serves several.", variable="WEIGHTS_MODEL", metavar="NAME")
     router: str = router_option("Any router of the fleet.")

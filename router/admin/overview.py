@@ -18,7 +18,7 @@ from kvferry.router.admin.health import Health, describe_rejected_key, describe_
 from kvferry.router.admin.views import explain_readiness, is_whole
 from kvferry.router.admission.peers import Peers
 from kvferry.router.admission.pressure import Work
-from kvferry.router.fleet.coverage import assess_models
+from kvferry.router.fleet.coverage import assess_models, list_outdated_models
 from kvferry.router.fleet.loading import Loading
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SharedState
@@ -120,6 +120,10 @@ def describe_cluster(
             problems.append(("error", "", sentence))
             if coverage.is_outage:
                 outages.add(sentence)
+    for model in list_outdated_models(registry):
+        sentence = f"The requests for model {model} wait for its wanted weights. `kvferry weights` shows what each instance has."
+        problems.append(("error", "", sentence))
+        outages.add(sentence)
     if is_down and not outages:
         problems.append(("error", "", f"Requests cannot be served: {redact(explain_readiness(registry) or '')}."))
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]

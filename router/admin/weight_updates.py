@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from kvferry.common.protocol.wanted_weights import MAX_VERSION_CHARS
+from kvferry.common.protocol.wanted_weights import MAX_VERSION_CHARS, Reply
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import InvalidRequestError, NotFoundError, PeerUnavailableError
@@ -16,9 +16,9 @@ from kvferry.router.admin.control.plane import ControlPlane
 from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder, choose_fallback
+from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder, choose_fallback, extend_known
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
-from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
 
 _MAX_NAMED = 16
@@ -102,6 +102,8 @@ def _validate(request: pb.UpdateWeightsRequest) -> None:
         raise InvalidRequestError("give either checkpoint or handle, with a version")
     if (request.rolling or request.in_flight) and not has_source:
         raise InvalidRequestError("rolling and in_flight need a checkpoint or a handle")
+    if request.hold_requests and (has_source or request.clear):
+        raise InvalidRequestError("hold_requests needs a version that you load yourself", field="hold_requests")
     if request.in_flight not in ("", *InFlight):
         raise InvalidRequestError(f"in_flight: must be one of {', '.join(InFlight)}", field="in_flight")
 
@@ -112,7 +114,13 @@ async def _draft_order(
     """Return the order for a call. Raises KvferryError, before any instance has been disturbed, if it cannot work."""
     version = _read_version(request.like_instance, monitors) if request.like_instance else request.version
     has_source = bool(request.checkpoint or request.handle)
-    digest = await _examine_all(backend, request.checkpoint, monitors) if has_source else ""
+    if version and not (has_source or request.hold_requests or _can_serve(backend, version, monitors)):
+        why = f"too few instances have it, so all requests for {model} would wait"
+        hint = "Give --checkpoint, or --hold-requests if you update them yourself. `kvferry weights` alone lists their weights."
+        raise InvalidRequestError(f"version: {version!r} cannot be served", why=why, hint=hint, field="version")
+    replies = await _examine_all(backend, request.checkpoint, monitors) if has_source else []
+    digest = max((each.digest for each in replies), default="")
+    origins = {each.origin for each in replies} - {""}
     previous = backend.weights.get(model)
     serving = {each.weight_name for each in monitors if previous is None or previous.allows(each.weight_name)}
     order = WeightOrder(
@@ -128,6 +136,7 @@ async def _draft_order(
         # An unfinished update may have left instances paused. Otherwise a trainer that updates them itself also resumes them.
         is_done=not has_source and (previous is None or previous.is_done),
         fallback=choose_fallback(model, previous, {each.weight_name for each in monitors}) if has_source else None,
+        known=extend_known(previous, {digest, *origins} if origins else ()),
     )
     has_changed = previous and previous.version == version and digest and previous.digest not in ("", digest)
     if has_changed or backend.weights.has_named_others(order):
@@ -136,6 +145,13 @@ async def _draft_order(
     if previous and previous.version != version and any(each.weight_name == previous.version for each in monitors):
         backend.weights.retire(previous)
     return order
+
+
+def _can_serve(backend: ProxyBackend[Any], version: str, monitors: Sequence[ProxyMonitor]) -> bool:
+    """Return whether the instances that have a version can serve a request. Only vLLM's decode instances can do so alone."""
+    roles = [each.instance.role for each in monitors if each.weight_name == version]
+    can_prefill = backend.engine == VLLM or any(role.prefills for role in roles)
+    return can_prefill and any(role.decodes for role in roles)
 
 
 def _read_version(name: str, monitors: Sequence[ProxyMonitor]) -> str:
@@ -149,8 +165,8 @@ def _read_version(name: str, monitors: Sequence[ProxyMonitor]) -> str:
     raise NotFoundError(f"like_instance: {redact(name)!r} is not a responding instance of the model", hint=hint)
 
 
-async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Sequence[ProxyMonitor]) -> str:
-    """Return the digest of a checkpoint. It fails only if no instance can load it, so that one instance holds up no update."""
+async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Sequence[ProxyMonitor]) -> list[Reply]:
+    """Have the instances examine a checkpoint. This fails only if none can load it, so that one instance holds up no update."""
     if not monitors:
         raise PeerUnavailableError("no instance of the model responds", hint="See `kvferry status`.")
     examining = (backend.weight_updater.examine(each, checkpoint) for each in monitors)
@@ -158,11 +174,11 @@ async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Se
     errors = [each for each in results if isinstance(each, BaseException)]
     if len(errors) == len(results):
         raise errors[0]
-    digests = {each for each in results if isinstance(each, str) and each}
-    if len(digests) > 1:
+    replies = [each for each in results if isinstance(each, Reply)]
+    if len({each.digest for each in replies} - {""}) > 1:
         hint = "Wait until all hosts have the whole checkpoint, and repeat the call."
         raise PeerUnavailableError(f"the instances see different weights in {checkpoint!r}", hint=hint)
-    return digests.pop() if digests else ""
+    return replies
 
 
 def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation: pb.Operation) -> None:
@@ -176,6 +192,8 @@ def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation:
             operation.notes.append(f"{label} does not respond, and gets no requests until it has {order.version}.")
         elif cause := backend.registry.outdated.get(name):
             operation.notes.append(f"{label} gets no requests: {cause}")
+    if order.version and not (order.is_replayable or _can_serve(backend, order.version, monitors)):
+        operation.notes.append(f"All requests for {order.model} wait for that version. `kvferry weights --clear` ends that.")
     if operation.results:
         operation.error = f"the update has failed on {', '.join(each.instance for each in operation.results[:_MAX_NAMED])}"
     num_updated = sum(each.weight_name == order.version for each in monitors)

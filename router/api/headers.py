@@ -9,6 +9,7 @@ from multidict import CIMultiDict
 from kvferry.common.protocol.hit_counts import HITS_HEADER
 from kvferry.common.protocol.timing import TOKENIZE_HEADER
 from kvferry.common.protocol.trails import ACTION_HEADER, VERSIONS_HEADER
+from kvferry.common.protocol.wanted_weights import REQUIRED_HEADER
 
 __all__ = ["add_field", "build_inbound", "filter_headers", "is_utf8"]
 
@@ -19,7 +20,7 @@ _NOT_FORWARDED = frozenset(
         *("proxy-authenticate", "proxy-authentication-info", "proxy-authorization"),
         # The router sets or handles these headers itself.
         *("accept-encoding", "date", "expect", "host", "server", "trailer", "x-request-id"),
-        *(ACTION_HEADER, HITS_HEADER, TOKENIZE_HEADER, VERSIONS_HEADER),
+        *(ACTION_HEADER, HITS_HEADER, REQUIRED_HEADER, TOKENIZE_HEADER, VERSIONS_HEADER),
         # These describe the bytes of a body, which the router decodes and edits.
         *("content-digest", "content-encoding", "content-length", "content-md5", "digest", "repr-digest"),
     }

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.fleet.registry import Registry
 
-__all__ = ["Coverage", "assess_models", "explain_pause", "list_gaps"]
+__all__ = ["Coverage", "assess_models", "explain_pause", "list_gaps", "list_outdated_models"]
 
 _OUTAGE = "its requests cannot be served"
 
@@ -52,6 +52,17 @@ def explain_pause(registry: Registry, model: str) -> str | None:
             if (names := registry.list_ready(model, engine, side)) and all(registry.records[name].is_paused for name in names):
                 return f"all of its {role} instances are paused"
     return None
+
+
+def list_outdated_models(registry: Registry) -> list[str]:
+    """Return the models that cannot serve, because all ready instances of a role that they need lack the wanted weights."""
+    found = []
+    for engine, model in registry.list_models():
+        for side in (1,) if engine == VLLM else (0, 1):
+            names = registry.list_ready(model, engine, side)
+            if names and all(name in registry.outdated for name in names):
+                found.append(model)
+    return list(dict.fromkeys(found))
 
 
 def _explain(registry: Registry, engine: str, model: str, num_prefill: int, num_decode: int) -> str:

@@ -1,7 +1,6 @@
 """Fake vLLM and SGLang servers whose weights can be updated, with the engines' own routes and kvferry's real middleware."""
 
 import asyncio
-import json
 from pathlib import Path
 
 import numpy as np
@@ -9,8 +8,9 @@ from aiohttp import web
 from safetensors.numpy import load_file, save_file
 
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
-from kvferry.common.protocol.wanted_weights import PATH, REVISION_HEADER
+from kvferry.common.protocol.wanted_weights import CONTROL_PATH, PATH, REVISION_HEADER
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus
+from kvferry.workers.vllm.identity.control import ControlMiddleware
 from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import FakeVllm
@@ -20,6 +20,10 @@ def write_checkpoint(directory: Path, content: int) -> str:
     directory.mkdir(exist_ok=True)
     save_file({"weight": np.array([content])}, directory / "model.safetensors")
     return str(directory)
+
+
+def _read_content(checkpoint):
+    return int(load_file(Path(checkpoint) / "model.safetensors")["weight"][0])
 
 
 class UpdatableEngine:
@@ -46,17 +50,19 @@ class UpdatableEngine:
         self.url = ""
         self.restart()
 
-    def restart(self):
-        self.content = 0
+    def restart(self, checkpoint=""):
+        self.content = _read_content(checkpoint) if checkpoint else 0
         self.version = ""
         self.is_paused = False
         self.is_asleep = False
-        self._middleware = WantedWeightsMiddleware(_respond_empty)
+        self._middleware = WantedWeightsMiddleware(
+            ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint
+        )
 
     async def handle(self, request):
         if self.is_down:
             return web.Response(status=502)
-        if request.path == PATH:
+        if request.path in (PATH, CONTROL_PATH):
             start, body = await self._call_middleware(request)
             return web.Response(status=start["status"], body=body["body"])
         if request.path in ("/health", "/ready"):
@@ -81,38 +87,35 @@ class UpdatableEngine:
 
     async def _control(self, request):
         match request.path:
-            case "/is_sleeping":
-                return web.json_response({"is_sleeping": self.is_paused})
-            case "/metrics" if self.is_asleep:
-                return web.Response(text='vllm:engine_sleep_state{engine="0",model_name="m",sleep_state="awake"} 0.0\n')
-            case "/pause" | "/pause_generation":
-                self.calls.append(f"pause {request.query.get('mode') or (await request.json())['mode']}")
-                self.is_paused = True
-            case "/resume" | "/continue_generation":
-                self.calls.append("resume")
-                self.is_paused = False
+            case "/pause_generation":
+                self.pause((await request.json())["mode"])
+            case "/continue_generation":
+                self.resume()
             case "/update_weights_from_disk":
                 body = await request.json()
-                return await self._load(body["model_path"], body["weight_version"])
-            case "/collective_rpc":
-                arguments = (await request.json())["kwargs"]
-                if "weights_path" in arguments:
-                    return await self._load(arguments["weights_path"], "")
-                self.version = arguments["version"]
-            case "/reset_prefix_cache":
-                pass
+                try:
+                    await self.load(body["model_path"], body["weight_version"])
+                except RuntimeError as error:
+                    return web.json_response({"message": str(error)}, status=400)
             case _:
                 return None
         return web.json_response({})
 
-    async def _load(self, path, version):
+    def pause(self, mode):
+        self.calls.append(f"pause {mode}")
+        self.is_paused = True
+
+    def resume(self):
+        self.calls.append("resume")
+        self.is_paused = False
+
+    async def load(self, path, version):
         self.calls.append("load")
         await self.gate.wait()
         if self.load_error:
-            return web.Response(status=500 if self.is_vllm else 400, text=json.dumps({"message": self.load_error}))
-        self.content = int(load_file(Path(path) / "model.safetensors")["weight"][0])
+            raise RuntimeError(self.load_error)
+        self.content = _read_content(path)
         self.version = version
-        return web.json_response({})
 
     async def _call_middleware(self, request):
         messages = []
@@ -126,6 +129,30 @@ class UpdatableEngine:
         headers = [(name.lower(), value) for name, value in request.raw_headers]
         await self._middleware({"type": "http", "path": request.path, "headers": headers}, receive, send)
         return messages
+
+
+class _VllmEngines:
+    def __init__(self, engine):
+        self._engine = engine
+
+    async def is_asleep(self):
+        return self._engine.is_asleep
+
+    async def is_paused(self):
+        return self._engine.is_paused
+
+    async def pause(self, mode):
+        self._engine.pause(mode)
+
+    async def resume(self):
+        self._engine.resume()
+
+    async def call_ranks(self, method, weights_path="", version=""):
+        if method == "reload_weights":
+            await self._engine.load(weights_path, "")
+        else:
+            self._engine.version = version
+        return [None]
 
 
 async def _respond_empty(_scope, _receive, send):

@@ -15,6 +15,7 @@ from itertools import count
 
 import httpx
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, DynamicCache
 
 from tests.fakes import verify
@@ -83,6 +84,14 @@ class Checkpoints:
     def _extend(self, version, cache, tokens):
         """Add the KV of ``tokens`` to ``cache``, and return their logits."""
         return self.models[version](torch.tensor([tokens]), cache=cache, use_cache=True).logits[0]
+
+
+def remove_layer(checkpoint):
+    """Remove the first layer from a checkpoint, which stays a valid file. Return the other tensors."""
+    path = f"{checkpoint}/model.safetensors"
+    tensors = {name: tensor.clone() for name, tensor in load_file(path).items() if ".layers.0." not in name}
+    save_file(tensors, path, {"format": "pt"})
+    return tensors
 
 
 def draw_prompt(seed):

@@ -6,14 +6,21 @@ the messages, so only add optional fields.
 
 from __future__ import annotations
 
-from typing import Annotated
+from enum import StrEnum
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct, field
 
 PATH = "/v1/kvferry/weights"
 """Takes a :class:`Query`, which is signed like a withdrawal, and returns a :class:`Reply`."""
+CONTROL_PATH = "/v1/kvferry/control"
+"""Takes a :class:`Control` on vLLM, which is signed in the same way."""
 REVISION_HEADER = "x-kvferry-wanted"
 """Has the revision of the instance's :class:`Copy` in the response to a health check."""
+REQUIRED_HEADER = "x-kvferry-required-weights"
+"""Has the wanted version, percent-encoded, in a request. An instance with other weights refuses that request."""
+MEMORY_RELEASED_FIELD = "kvferry_memory_released"
+"""Is in SGLang's ``/model_info`` while a part of its memory is released."""
 MAX_VERSION_CHARS = 180
 """The longest version that vLLM's weight status reports without hashing it."""
 
@@ -27,15 +34,36 @@ class Copy(Struct, frozen=True):
 
 
 class Query(Struct, frozen=True):
-    """Offers the instance a copy. If ``checkpoint`` is set, the instance also examines that directory."""
+    """Offers the instance a copy. Unless ``checkpoint`` is None, it also examines that directory and its first checkpoint."""
 
     copy: Copy = Copy()
-    checkpoint: Annotated[str, Meta(max_length=4096)] = ""
+    checkpoint: Annotated[str, Meta(max_length=4096)] | None = None
 
 
 class Reply(Struct, frozen=True):
-    """The instance's copy, and the outcome for a checkpoint: either ``digest`` or ``problem``, or neither if it is not local."""
+    """The instance's copy, and the outcome for a checkpoint: either ``digest`` or ``problem``, or neither if it is not local.
+
+    ``origin`` is the digest of the checkpoint from which the instance has started, if that is local.
+    """
 
     copy: Copy
     digest: str = field(default="", name="files_digest")
     problem: str = ""
+    origin: str = ""
+
+
+class Action(StrEnum):
+    CHECK = "check"
+    PAUSE = "pause"
+    LOAD = "load"
+    RESUME = "resume"
+
+
+class Control(Struct, frozen=True):
+    """One step of an update. A pause has ``in_flight``, and a load has ``version`` and either ``checkpoint`` or ``handle``."""
+
+    action: Action
+    in_flight: Literal["wait", "keep", "abort"] = "wait"
+    version: str = ""
+    checkpoint: str = ""
+    handle: str = ""

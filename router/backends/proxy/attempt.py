@@ -9,11 +9,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Generic, TypeVar
+from urllib.parse import quote
 
 from kvferry.common import tracing
 from kvferry.common.protocol.hit_counts import HITS_HEADER
 from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
 from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, VERSIONS_HEADER, Action, Withheld
+from kvferry.common.protocol.wanted_weights import REQUIRED_HEADER
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
@@ -420,6 +422,8 @@ class ProxyAttempt(ABC, Generic[M]):
             headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.position.origin is not None)
         if name == self._decode and self._call.path in COMPLETION_PATHS and ACTION_HEADER not in headers:
             headers[VERSIONS_HEADER] = "1"
+        if required := self._monitors[name].required_weights:
+            headers[REQUIRED_HEADER] = quote(required)
         misses = self._request.misses if name == self._prefill and not self._is_resumed else None
         if misses:
             headers[HITS_HEADER] = "1"

@@ -63,7 +63,6 @@ class ProxyBackend(ABC, Generic[M]):
     """The instances that sidecars announce or ``--prefill`` and ``--decode`` name. It owns ``session``."""
 
     engine: ClassVar[str]
-    weight_calls: ClassVar[WeightCalls]
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.clock = cluster.clock
@@ -126,7 +125,7 @@ class ProxyBackend(ABC, Generic[M]):
         )
         self.weight_updater = WeightUpdater(
             self.weights,
-            self.weight_calls,
+            self._create_weight_calls(),
             clock=cluster.clock,
             peers=cluster.peers,
             registry=cluster.registry,
@@ -377,6 +376,9 @@ class ProxyBackend(ABC, Generic[M]):
 
     @abstractmethod
     def _create_monitor(self, client: Client, role: Role) -> M: ...
+
+    @abstractmethod
+    def _create_weight_calls(self) -> WeightCalls: ...
 
     def _forget(self, name: str) -> None:
         monitor = self.monitors.pop(name)

@@ -93,6 +93,7 @@ class ProxyMonitor:
         weight_name: What users call its weights, or "" if they are unknown.
         wanted_revision: The revision of its copy of the wanted weights, or None if it keeps none.
         is_responding: It has reported its weights since its last failure, so it has not restarted unnoticed.
+        required_weights: The only version with which it may run a request, if there is one.
         speed_settings: The settings that affect its speed, as far as they are known.
         num_computed: The tokens that it has computed for this router.
     """
@@ -117,6 +118,7 @@ class ProxyMonitor:
         self.rank_loads = RankLoads()
         self.refuses_ranks_until = -math.inf
         self.requires_key = False
+        self.required_weights = ""
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
         self.worked_at = -math.inf

@@ -30,7 +30,6 @@ class SglangBackend(ProxyBackend[Monitor]):
     """The backend for SGLang's bootstrap protocol. It works with any of SGLang's transfer backends."""
 
     engine = SGLANG
-    weight_calls = SglangWeightCalls()
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.catalog = cluster.catalog
@@ -110,6 +109,9 @@ class SglangBackend(ProxyBackend[Monitor]):
     def _forget(self, name: str) -> None:
         super()._forget(name)
         self.prefixes.forget(name)
+
+    def _create_weight_calls(self) -> SglangWeightCalls:
+        return SglangWeightCalls()
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(

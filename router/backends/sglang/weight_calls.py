@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.errors import PeerUnavailableError
+import msgspec
+
+from kvferry.common.protocol.wanted_weights import MEMORY_RELEASED_FIELD
+from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.adapters.calls import get_sglang_admin_headers
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.weights.calls import post
@@ -16,7 +19,11 @@ _SESSION_IS_OPEN = "session is already open"
 
 class SglangWeightCalls:
     async def check(self, client: Client) -> None:
-        """SGLang refuses an update that it cannot take."""
+        _, info = await client.fetch("/model_info")
+        if MEMORY_RELEASED_FIELD.encode() in info:  # SGLang would write to unmapped memory.
+            where = Where(peer=client.name)
+            hint = "Call its /resume_memory_occupation."
+            raise PeerUnavailableError("the instance has released its memory", where=where, hint=hint)
 
     async def pause(self, client: Client, in_flight: InFlight) -> None:
         # SGLang has no mode that waits, so the routers' requests have ended by now. With in_place, it could not flush its cache.
@@ -32,7 +39,8 @@ class SglangWeightCalls:
         except PeerUnavailableError as error:
             if _SESSION_IS_OPEN not in error.why:  # An interrupted attempt has left its session, which this one continues.
                 raise
-        update = {"handler": "kvferry", "payload": {"handle": order.handle}, "weight_version": order.version}
+        payload = {"handle": order.handle, "must_be_whole": True}
+        update = {"handler": "kvferry", "payload": payload, "weight_version": order.version}
         try:
             await _post(client, "/plugin_weight_update", update)
         except PeerUnavailableError:
@@ -45,4 +53,4 @@ class SglangWeightCalls:
 
 
 async def _post(client: Client, path: str, fields: Mapping[str, Any]) -> None:
-    await post(client, path, fields, get_sglang_admin_headers())
+    await post(client, path, msgspec.json.encode(fields), get_sglang_admin_headers())

@@ -53,7 +53,6 @@ class VllmBackend(ProxyBackend[Monitor]):
     """The backend for vLLM's ``kv_transfer_params`` protocol."""
 
     engine = VLLM
-    weight_calls = VllmWeightCalls()
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.metrics = cluster.metrics
@@ -211,6 +210,9 @@ class VllmBackend(ProxyBackend[Monitor]):
     async def _abort_at(self, client: Client, ids: Collection[str], headers: dict[str, str]) -> bool:
         status, _ = await client.fetch(ABORT_PATH, headers, write({"request_ids": list(ids)}))
         return status == 200
+
+    def _create_weight_calls(self) -> VllmWeightCalls:
+        return VllmWeightCalls(self.weights.sign)
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(

@@ -18,7 +18,7 @@ from tests.fakes import verify
 from tests.sglang.support.checks import PROMPTS, assert_idle, count_held, count_running
 from tests.sglang.support.rollouts import slowed
 from tests.sglang.support.servers import ADMIN_KEY, Servers, http, wait_until
-from tests.support.training_loop import Checkpoints, draw_prompt, roll_out, run_training_loop, wait_for_version
+from tests.support.training_loop import Checkpoints, draw_prompt, remove_layer, roll_out, run_training_loop, wait_for_version
 
 pytestmark = pytest.mark.extended
 
@@ -368,3 +368,56 @@ def test_twenty_steps_under_traffic_survive_a_replaced_instance_and_a_restarted_
             restart_router=lambda: restart(rig.router),
             publish=trainer.publish_weights,
         )
+
+
+def test_overlapping_updates_of_a_paused_instance_each_get_their_own_result(rig):
+    update = create_update(rig)
+    call_each(rig.instances, "/pause_generation", mode="retract")
+    with resuming(rig.instances), ThreadPoolExecutor(4) as pool:
+        calls = [pool.submit(call_each, rig.instances, "/update_weights_from_disk", **update) for _ in range(4)]
+        for call in calls:
+            call.result()
+    check_serves(rig, update["weight_version"])
+
+
+@pytest.mark.usefixtures("wanting")
+@pytest.mark.parametrize("source", ["checkpoint", "handle"])
+def test_weights_that_lack_a_layer_are_refused(rig, source):
+    version, path = create_update(rig).values()
+    verify.call(rig.router.url, "UpdateWeights", version=version, checkpoint=path)
+    partial = create_update(rig)["model_path"]
+    tensors = remove_layer(partial)
+    with kvferry.Client() as trainer:
+        fields = {"checkpoint": partial} if source == "checkpoint" else {"handle": trainer.publish_weights("partial", tensors)}
+        with pytest.raises(AssertionError, match="it lacks the tensor"):
+            verify.call(rig.router.url, "UpdateWeights", version="partial", **fields)
+    wait_for_version(rig.router.url, version, 3)
+    check_serves(rig, version)
+
+
+@pytest.mark.usefixtures("wanting")
+def test_instance_that_has_released_its_memory_is_updated_only_after_it_has_it_back(rig):
+    released = rig.decodes[:1]
+    old = update_directly(rig)["weight_version"]
+    version, path = create_update(rig).values()
+    call_each(released, "/release_memory_occupation")
+    try:
+        with pytest.raises(AssertionError, match="has released its memory"):
+            verify.call(rig.router.url, "UpdateWeights", version=version, checkpoint=path)
+        assert released[0].get("/model_info").json()["weight_version"] == old
+    finally:
+        call_each(released, "/resume_memory_occupation")
+    wait_for_version(rig.router.url, version, 3)
+    check_serves(rig, version)
+
+
+@pytest.mark.usefixtures("wanting")
+@on_both
+def test_no_request_runs_on_weights_that_an_instance_has_just_loaded_by_itself(rig):
+    version, path = create_update(rig).values()
+    verify.call(rig.router.url, "UpdateWeights", version=version, checkpoint=path)
+    check_serves(rig, version)
+    call_each(rig.decodes[:1], "/update_weights_from_disk", **create_update(rig))
+    for seed in range(12):
+        assert roll_out(rig.router.url, draw_prompt(seed)).versions == [version]
+    wait_for_version(rig.router.url, version, 3)

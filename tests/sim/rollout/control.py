@@ -160,14 +160,7 @@ class Control:
     def find_route(self, path):
         """Return the function that takes a connection to one of the engine's control routes and returns its body, or None."""
         if self._is_vllm:
-            routes = {
-                "/is_paused": self._serve_state,
-                "/is_sleeping": self._serve_state,
-                "/pause": self._serve_pause,
-                "/resume": lambda _: self.resume(),
-                "/collective_rpc": self._serve_rpc,
-                "/reset_prefix_cache": lambda _: self._wait_for_core(),
-            }
+            routes = {"/is_paused": self._serve_state}
         else:
             routes = {
                 "/pause_generation": lambda connection: self.pause(connection.body["mode"]),
@@ -181,21 +174,7 @@ class Control:
 
     async def _serve_state(self, _):
         await self._wait_for_core()
-        return {"is_paused": bool(self.mode), "is_sleeping": bool(self.mode) or self.is_asleep}
-
-    async def _serve_pause(self, connection):
-        await self.pause(connection.query["mode"], clears_cache=connection.query["clear_cache"] == "true")
-
-    async def _serve_rpc(self, connection):
-        method = connection.body["method"]
-        arguments = connection.body["kwargs"]
-        if method == "kvferry_set_weight_version":
-            await self.name(arguments["version"])
-        elif method == "kvferry_fetch_weights":
-            await self.load(_read_source(arguments["handle"]), _read_source(arguments["handle"]))
-        else:
-            await self.load(_read_source(arguments["weights_path"]))
-        return {"results": [{}]}
+        return {"is_paused": bool(self.mode)}
 
     async def _serve_update(self, connection):
         body = connection.body
@@ -252,6 +231,34 @@ class Control:
                 pass
         while self._scheduler.num_hangs:  # noqa: ASYNC110
             await asyncio.sleep(5 * _POLL_SECONDS)
+
+
+class VllmEngines:
+    """What the plug-in's ``ControlMiddleware`` calls for a router."""
+
+    def __init__(self, control):
+        self._control = control
+
+    async def is_asleep(self):
+        await self._control._wait_for_core()
+        return self._control.is_asleep
+
+    async def is_paused(self):
+        await self._control._wait_for_core()
+        return bool(self._control.mode)
+
+    async def pause(self, mode):
+        await self._control.pause(mode)
+
+    async def resume(self):
+        await self._control.resume()
+
+    async def call_ranks(self, method, weights_path="", handle="", version="", **_):
+        if method == "kvferry_set_weight_version":
+            await self._control.name(version)
+        else:
+            await self._control.load(_read_source(weights_path or handle), _read_source(handle))
+        return [{}]
 
 
 def _is_running(job):

@@ -112,7 +112,7 @@ class Trainer:
         """Take the instances through each phase together, or each through all phases on its own. It may not know of one."""
         world = self._world
         if step.naming == "before":
-            await self._name(step.version, version=step.version)
+            await self._name(step.version, version=step.version, hold_requests=True)
         self.updates.append(Update(step.version, world.now()))
         known = [each for each in world.instances if not each.is_dead]
         if step.naming != "never" and len(known) > 2 and self.rng.random() < 0.3:
@@ -129,7 +129,7 @@ class Trainer:
     async def _name(self, wanted, **fields):
         while not (await self._call(wanted, **fields)).has_succeeded:
             await asyncio.sleep(1)
-            fields = {"version": wanted}
+            fields = {"version": wanted, "hold_requests": True}
 
     async def _call_engine(self, instance, phases, step):
         world = self._world

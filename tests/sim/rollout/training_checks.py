@@ -58,7 +58,7 @@ def check_call(world, update, error):
 def check_routers_call(world, instance, path):
     """Judge a router's control call that reaches an engine."""
     control = instance.control
-    if world.plan.training.calls_engines and path not in ("/is_paused", "/is_sleeping"):
+    if world.plan.training.calls_engines and path not in ("/is_paused", "/check"):
         world.report(f"meddling: a router calls {path} of {instance.name}, which its trainer updates")
     # An operator can put it to sleep between a router's check and its call.
     was_asleep = instance.troubled_at < control.slept_at < world.now() - 0.5

@@ -6,7 +6,13 @@ import asyncio
 
 from kvferry.common.protocol.engine_report import EngineReport
 from kvferry.common.protocol.trails import OTHER_SAMPLES, Feature
+from kvferry.common.protocol.wanted_weights import CONTROL_PATH
+from kvferry.common.waiting import shield
+from kvferry.workers.vllm.identity.control import ControlMiddleware
 from kvferry.workers.vllm.identity.status import WeightStatusMiddleware
+from kvferry.workers.wanted_weights import RequiredWeightsMiddleware
+from tests.sim.rollout import training_checks
+from tests.sim.rollout.control import VllmEngines
 from tests.sim.rollout.scheduler import EngineError
 from tests.sim.rollout.server import Server
 
@@ -41,7 +47,19 @@ class VllmServer(Server):
         """A moving request's KV is in the prefix cache."""
 
     def _report_weights(self, app):
-        return super()._report_weights(WeightStatusMiddleware(app, self._instance.control.read_statuses))
+        instance = self._instance
+        control = ControlMiddleware(app, VllmEngines(instance.control), is_open=True)
+
+        async def serve(scope, receive, send):
+            connection = scope["connection"]
+            if connection.path != CONTROL_PATH:
+                await app(scope, receive, send)
+                return
+            training_checks.check_routers_call(self._world, instance, f"/{connection.body['action']}")
+            await shield(instance.process.start(control(scope, receive, send)))  # It outlasts its connection.
+
+        status = WeightStatusMiddleware(serve, instance.control.read_statuses)
+        return super()._report_weights(RequiredWeightsMiddleware(status, status.has_weights))
 
     def _get(self, path):
         if path == "/metrics":

@@ -510,7 +510,7 @@ _ADAPTER_RECEIPTS = Feature(
 _WANTED_WEIGHTS = Feature(
     OptionalFeature.WANTED_WEIGHTS,
     without="A router that restarts without a shared directory cannot learn here which weights are wanted, and `kvferry weights` "
-    "cannot check a checkpoint before it is loaded.",
+    "cannot check a checkpoint before it is loaded. Overlapping updates can end the server.",
     parts=(Part(Place.HTTP_SERVER, start=server.start_wanted_weights),),
 )
 

@@ -11,9 +11,11 @@ import torch
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.client import Client, Weights
-from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel
+from kvferry.workers.loaded_files import find_directory
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_model, get_parallel
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
+from kvferry.workers.tensor_fit import require_fit
 
 __all__ = ["fetch_weights"]
 
@@ -69,6 +71,8 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     weights = stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout")))
     tensors = _NamedTensors(weights)
     weakref.finalize(tensors, stack.close)
+    if payload.get("must_be_whole"):
+        require_fit(find_directory(get_model().model_path, get_model().revision), weights)
     for role, runner in context.runners:
         # Refuse weights with a separate lm_head if the model ties lm_head to its input embeddings. A draft model needs no such
         # check, because it uses the target model's lm_head.

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.wanted_weights import MEMORY_RELEASED_FIELD
 from kvferry.workers.features import report_off
 from kvferry.workers.sglang.compat import hooks
-from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.constants import BACKEND, MEMORY_RELEASED
 from kvferry.workers.sglang.features import check_part
 from kvferry.workers.sglang.features.places import BackendHooks, Place
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
+from kvferry.workers.sglang.server_flags import ServerFlag
 
 # The interval at which SGLang checks for disconnected clients. An abandoned request occupies KV memory until the next check, so
 # this is shorter than SGLang's default of 4 s.
@@ -54,8 +56,12 @@ def start_audits(_: None) -> None:
 
 
 def _describe_weights(serving: Any) -> dict[str, str]:
-    why = WeightStatus(serving.host, serving.port).explain(str(serving.weight_version))
-    return {"kvferry_unidentified_weights": why} if why else {}
+    fields = {}
+    if why := WeightStatus(serving.host, serving.port).explain(str(serving.weight_version)):
+        fields["kvferry_unidentified_weights"] = why
+    if ServerFlag(MEMORY_RELEASED, serving.host, serving.port).is_set():
+        fields[MEMORY_RELEASED_FIELD] = "true"
+    return fields
 
 
 def _audit_other_backend(queue: Any, args: Any) -> None:

@@ -17,6 +17,7 @@ from kvferry.workers.sglang.api_server import ApiServer
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.identity.update_lock import UpdateLock
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.pooling import is_pooled
 from kvferry.workers.sglang.request.token_ids import check_token_ids
@@ -121,9 +122,13 @@ def start_adapter_receipts(server: ApiServer) -> None:
 
 
 def start_wanted_weights(server: ApiServer) -> None:
-    from kvferry.workers.wanted_weights import WantedWeightsMiddleware
+    from kvferry.workers.wanted_weights import RequiredWeightsMiddleware, WantedWeightsMiddleware
 
-    server.stack = WantedWeightsMiddleware(server.stack, server.manager.config_value("model_path"))
+    async def has_weights(version: str) -> bool:
+        return str(server.manager.config_value("weight_version")) == version
+
+    guarded = RequiredWeightsMiddleware(UpdateLock(server.stack), has_weights)
+    server.stack = WantedWeightsMiddleware(guarded, server.manager.config_value("model_path"))
 
 
 def start_liveness(server: ApiServer) -> None:

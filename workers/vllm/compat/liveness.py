@@ -28,6 +28,15 @@ async def call_cores(cores: Any, method: str, *args: object) -> list[Any]:
     return [each for each in results if each is not None and not isinstance(each, BaseException)]
 
 
+async def call_every_core(cores: Any, method: str, *args: object) -> list[Any]:
+    """Like :func:`call_cores`, but raise the first error once all calls have ended."""
+    results = await asyncio.gather(*(_call_core(cores, method, engine, args) for engine in cores.core_engines))
+    for each in results:
+        if isinstance(each, BaseException):
+            raise each
+    return [each for each in results if each is not None]
+
+
 async def _call_core(cores: Any, method: str, engine: bytes, args: tuple[object, ...]) -> Any:
     call = asyncio.gather(cores._call_utility_async(method, *args, engine=engine), return_exceptions=True)
     # Stop waiting for an engine that has been scaled down, because it will never respond.

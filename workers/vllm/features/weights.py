@@ -113,9 +113,14 @@ WEIGHT_UPDATES = Feature(
     parts=(Part(Place.LAUNCHER, guard=fixed.guard_launcher), _IN_SCHEDULER, _IN_WORKER, _IN_GPU_WORKER),
 )
 
+_PAUSE_CALLS = declare_needs(
+    "to pause for a router's update", {names.ASYNC_LLM: "is_paused pause_generation(mode,clear_cache) resume_generation"}
+)
+
 WEIGHT_STATUS = Feature(
     OptionalFeature.WEIGHT_STATUS,
-    without="`/health` names no weight version and no failed update, after which a request can crash the engine.",
+    without="`/health` names no weight version and no failed update, after which a request can crash the engine. "
+    "Routers cannot update the weights.",
     requires=(OptionalFeature.WEIGHT_UPDATES, OptionalFeature.API_SERVER),
     needs=declare_needs(
         "to refuse requests after a failed update",
@@ -133,9 +138,14 @@ WEIGHT_STATUS = Feature(
                 Patch(f"{names.CORE}collective_rpc", "to notice that an update has ended or failed", _UPDATE_HOOK),
                 Patch(f"{names.CORE}add_request", "to refuse requests after a failed update", "a hook that can refuse a request"),
                 Patch(f"{names.CORE}kvferry_get_weight_status", "to answer the API server", _RPC_HOOK, is_optional=True),
+                Patch(f"{names.CORE}kvferry_is_asleep", "to refuse an update during sleep", _RPC_HOOK, is_optional=True),
+            ),
+            needs=declare_needs(
+                "to refuse an update during sleep",
+                {names.CORE: "model_executor", "vllm.v1.executor.abstract:Executor.": "is_sleeping"},
             ),
             start=updates.serve_status,
         ),
-        Part(Place.API_SERVER, CORE_CALLS, start=server_hooks.start_weight_status),
+        Part(Place.API_SERVER, (*CORE_CALLS, *_PAUSE_CALLS), start=server_hooks.start_weight_status),
     ),
 )

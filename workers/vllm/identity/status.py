@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.wanted_weights import CONTROL_PATH
 from kvferry.common.protocol.weight_status import WEIGHTS_HEADER, WeightStatus, parse_weight_status
 from kvferry.workers.features import report_on
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header
@@ -23,6 +24,8 @@ log = logging.getLogger(__name__)
 
 # An engine core responds only between steps. After this time, /health reports the previous response instead.
 _WAIT_SECONDS = 0.05
+# The routes after which the engine may serve with other weights.
+_UPDATE_PATHS = (CONTROL_PATH, "/collective_rpc", "/finish_weight_update", "/resume", "/wake_up")
 
 
 class RankStatus(NamedTuple):
@@ -101,8 +104,22 @@ class WeightStatusMiddleware:
         self._status = WeightStatus()
         self._read_at: float | None = None
         self._reading: asyncio.Task[None] | None = None
+        self._num_update_calls = 0
+        self._confirmed = "", 0  # The version that the engines last confirmed, and the number of update calls before that.
+
+    async def has_weights(self, version: str) -> bool:
+        """Return whether the engines have a version. This waits for their step only if that may have changed."""
+        question = version, self._num_update_calls
+        if self._confirmed == question and self._status.name == version:
+            return True
+        await self._read()
+        self._confirmed = question
+        return self._status.name == version
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and scope["path"].endswith(_UPDATE_PATHS):
+            await self._serve_update(scope, receive, send)
+            return
         if scope["type"] == "http" and scope["path"].endswith("/health"):
             if self._reading is None or self._reading.done():
                 self._reading = asyncio.create_task(self._read())
@@ -110,6 +127,13 @@ class WeightStatusMiddleware:
             age = None if self._read_at is None else asyncio.get_running_loop().time() - self._read_at
             send = add_header(send, WEIGHTS_HEADER, replace(self._status, age_seconds=age).encode())
         await self._app(scope, receive, send)
+
+    async def _serve_update(self, scope: Message, receive: Receive, send: Send) -> None:
+        self._num_update_calls += 1
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            self._num_update_calls += 1
 
     async def _read(self) -> None:
         cores = [parse_weight_status(each) for each in await self._read_cores()]

@@ -49,5 +49,5 @@ class RankHooks(WorkerHooks):
         context.weights = WeightWatcher(self._worker, context.topology.rank, context.setup.settings.weight_version)
 
     def attach(self, side: WorkerSide) -> None:
-        install_weight_fetcher(self._worker, side.socket_dir, side.local_rank)
+        install_weight_fetcher(self._worker, side.socket_dir, side.local_rank, side.weights.checkpoints.directory)
         watch_unmapping(self._worker, side.agent.abandon_prefills)

@@ -10,20 +10,22 @@ import torch
 
 from kvferry.errors import KvferryError
 from kvferry.workers.client import Client
+from kvferry.workers.tensor_fit import require_fit
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 
 __all__ = ["install_weight_fetcher"]
 
 
-def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int) -> None:
+def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int, model_dir: Path) -> None:
     """Add the RPC ``kvferry_fetch_weights`` to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
     # The kvferry client is kept between weight updates, because mapping the sidecar's shared memory is slow.
     clients: list[Client] = []
 
-    def fetch_weights(handle: str, timeout: float | str = 600.0) -> dict[str, str]:
+    def fetch_weights(handle: str, timeout: float | str = 600.0, *, must_be_whole: bool = False) -> dict[str, str]:
         """Load the weights that a trainer has published as ``handle``, and take their version as the engine's weight version.
 
-        The result has either a ``handle`` with which other engines can fetch the same weights, or an ``error``.
+        The result has either a ``handle`` with which other engines can fetch the same weights, or an ``error``. With
+        ``must_be_whole``, they must replace all tensors of the checkpoint in ``model_dir``.
 
         A failed fetch is returned instead of raised. vLLM stops reading the ranks' responses at the first exception, and would
         mistake the unread ones for the responses to its next RPC.
@@ -36,6 +38,8 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
             try:
                 weights = stack.enter_context(clients[0].open_weights(handle, timeout=float(timeout)))
                 weights.check_tying(worker.get_model())
+                if must_be_whole:
+                    require_fit(model_dir, weights)
             except (KvferryError, ValueError) as error:
                 _count_failed_ranks(has_failed=True)
                 return {"error": str(error)}

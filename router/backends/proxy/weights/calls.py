@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client, quote_response
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder
-from kvferry.router.payloads.bodies import write
 
 MAX_CHECK_SECONDS = 30.0
 """An engine answers :meth:`WeightCalls.check` between two steps."""
@@ -39,15 +38,14 @@ class WeightCalls(Protocol):
     async def resume(self, client: Client) -> None: ...
 
 
-async def post(client: Client, path: str, fields: Mapping[str, Any], headers: Mapping[str, str] | None = None) -> bytes:
-    """Return the body of a successful response. Raises PeerUnavailableError."""
-    headers = {**client.key.get_headers(), **(headers or {}), "content-type": "application/json"}
-    with await client.open(path, headers, write(fields), allowed=_SERVER_ERRORS) as response:
+async def post(client: Client, path: str, request: bytes, headers: Mapping[str, str]) -> None:
+    """Send a JSON body. Raises PeerUnavailableError unless the call succeeds."""
+    headers = {**client.key.get_headers(), **headers, "content-type": "application/json"}
+    with await client.open(path, headers, request, allowed=_SERVER_ERRORS) as response:
         body = await response.read()
     if response.status != 200:
-        why = quote_response(path.partition("?")[0], response.status, body)
+        why = quote_response(path, response.status, body)
         raise PeerUnavailableError("the instance refused the call", where=Where(peer=client.name), why=why)
-    return body
 
 
 async def await_while_alive(monitor: ProxyMonitor, call: Awaitable[_Result], max_seconds: float = MAX_CALL_SECONDS) -> _Result:

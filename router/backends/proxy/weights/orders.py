@@ -92,6 +92,10 @@ class WeightOrders:
         """Return the tags of all instances, including those that have left only recently."""
         return {each.client.tag for each in self._monitors.values()}
 
+    def sign(self, body: bytes) -> str:
+        """Return the signature with which an instance accepts a request."""
+        return sign_order(body, self.get_audit_key())
+
     def retire(self, order: WeightOrder) -> None:
         """Remember which weights an order's version named, because stores keep their KV under that name."""
         if order.source:
@@ -140,6 +144,8 @@ class WeightOrders:
                 self.apply_to(monitor)
 
     def apply_to(self, monitor: ProxyMonitor) -> None:
+        order = self.find(monitor)
+        monitor.required_weights = order.version if order and order.is_done else ""
         self._registry.set_outdated(monitor.client.name, self._explain(monitor))
 
     async def check(self, monitor: ProxyMonitor) -> None:
@@ -158,14 +164,14 @@ class WeightOrders:
             with contextlib.suppress(KvferryError):
                 await self.exchange(monitor)
 
-    async def exchange(self, monitor: ProxyMonitor, checkpoint: str = "") -> Reply:
+    async def exchange(self, monitor: ProxyMonitor, checkpoint: str | None = None) -> Reply:
         """Compare the order with an instance's copy, and have the instance examine ``checkpoint``. Raises KvferryError."""
         client = monitor.client
         where = Where(peer=client.name)
         body = msgspec.json.encode(Query(self._build_copy(monitor), checkpoint))
-        headers = {"content-type": "application/json", SIGNATURE_HEADER: sign_order(body, self.get_audit_key())}
+        headers = {"content-type": "application/json", SIGNATURE_HEADER: self.sign(body)}
         try:
-            async with running_timeout(MAX_CALL_SECONDS if checkpoint else _COPY_SECONDS):
+            async with running_timeout(_COPY_SECONDS if checkpoint is None else MAX_CALL_SECONDS):
                 status, answer = await client.fetch(PATH, {**headers, **client.key.get_headers()}, body)
         except TimeoutError:
             raise PeerUnavailableError(f"{PATH} timed out", where=where) from None

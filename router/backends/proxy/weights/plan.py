@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from kvferry.types import Role
 
 _MAX_UNSEEN_EDITS = 10_000  # As a stamp, this is 10 ms.
+_MAX_KNOWN = 64
 
 
 class InFlight(StrEnum):
@@ -38,6 +39,8 @@ class WeightOrder(Struct, frozen=True):
         routers: The router that has the lease, and the one that gets it next.
         num_edits: Rises with each change to the order's progress or lease.
         fallback: What is in force again if no instance can load these weights.
+        known: The digests of the checkpoints that the fleet has had, latest last. An instance that starts from another one is a
+            new deployment, which the routers must not undo.
     """
 
     model: str
@@ -54,6 +57,7 @@ class WeightOrder(Struct, frozen=True):
     routers: tuple[str, ...] = ()
     num_edits: Annotated[int, Meta(ge=0, lt=1 << 48)] = 0
     fallback: WeightOrder | None = None
+    known: tuple[str, ...] = ()
 
     @property
     def revision(self) -> int:
@@ -114,6 +118,13 @@ def choose_fallback(model: str, previous: WeightOrder | None, loaded: Collection
         return previous.fallback
     tolerated = () if previous.is_done else previous.tolerated
     return replace(previous, tolerated=tolerated, is_done=False, held=frozenset(), routers=(), num_edits=0, fallback=None)
+
+
+def extend_known(previous: WeightOrder | None, digests: Collection[str]) -> tuple[str, ...]:
+    """Return the ``known`` of the order after ``previous``."""
+    latest = sorted(set(digests) - {""})
+    earlier = [each for each in previous.known if each not in latest] if previous else []
+    return (*earlier, *latest)[-_MAX_KNOWN:]
 
 
 def explain_lack(order: WeightOrder, loaded: str, failure: str, *, is_paused: bool) -> str:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from kvferry.clock import Clock
 from kvferry.common.backoff import double_delay
 from kvferry.common.logs import shown
+from kvferry.common.protocol.wanted_weights import Copy, Reply
 from kvferry.common.supervisor import restarting, surviving
 from kvferry.common.values import format_count
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, Where
@@ -84,16 +85,16 @@ class WeightUpdater:
             errors = await _run_each(monitors, self._refresh)
         return [each for each in monitors if each.client.name not in errors and not each.is_leaving]
 
-    async def examine(self, monitor: ProxyMonitor, checkpoint: str) -> str:
-        """Return the digest of a checkpoint as an instance sees it, or "". Raises KvferryError if it could not load it."""
+    async def examine(self, monitor: ProxyMonitor, checkpoint: str) -> Reply:
+        """Return the digests of a checkpoint and of the instance's first one. Raises KvferryError if it could not load it."""
         await self._check(monitor)
-        if not checkpoint or monitor.wanted_revision is None:
-            return ""
+        if monitor.wanted_revision is None:
+            return Reply(Copy())
         reply = await await_while_alive(monitor, self._orders.exchange(monitor, checkpoint))
         if reply.problem:
             where = Where(peer=monitor.client.name)
             raise PeerUnavailableError(f"the checkpoint {checkpoint!r} cannot be loaded", where=where, why=reply.problem)
-        return reply.digest
+        return reply
 
     async def issue(self, order: WeightOrder, report: Report = lambda _: None) -> None:
         """Put a new order in force, and apply it. Raises CancelledByCallerError if a newer order replaces it."""
@@ -126,8 +127,11 @@ class WeightUpdater:
                 elif self._leases.is_free(order) and self._peers.is_oldest and self._has_work(order):
                     _ = tasks.create_task(self._repair(order))
 
+    def _list_responding(self, model: str) -> list[ProxyMonitor]:
+        return [each for each in self._orders.list_instances(model) if each.is_responding and not each.is_leaving]
+
     def _has_work(self, order: WeightOrder) -> bool:
-        monitors = [each for each in self._orders.list_instances(order.model) if each.is_responding and not each.is_leaving]
+        monitors = self._list_responding(order.model)
         due = [each for each in monitors if self._is_due(order, each.client.name)]
         if any(each.client.tag in order.held and not self._must_stay_paused(order, each) for each in due):
             return True
@@ -170,16 +174,23 @@ class WeightUpdater:
         """Update each instance at most once."""
         tried: set[str] = set()
         await self._shared.sync_now()
+        is_fresh = True
         while True:
-            monitors = await self.read_instances(order.model)
-            order = self._require_lease(order)
-            await self._resume_updated(order, monitors)
+            # Health checks keep the rest current during a roll, so only its first and last round read every instance.
+            if is_fresh:
+                monitors = await self.read_instances(order.model)
+                await self._resume_updated(self._require_lease(order), monitors)
+            else:
+                monitors = self._list_responding(order.model)
             order = self._require_lease(order)
             standings = [self._describe(order, each) for each in monitors]
             wanted = choose_batch(order, standings)
             names = [name for name in wanted if name not in tried and self._is_due(order, name)]
-            if not names:
+            if not names and is_fresh:
                 break
+            is_fresh = not names
+            if is_fresh:
+                continue
             tried.update(names)
             num_updated = sum(each.loaded == order.version for each in standings)
             done = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
@@ -221,8 +232,12 @@ class WeightUpdater:
 
     async def _verify(self, order: WeightOrder, monitor: ProxyMonitor) -> None:
         """Fail unless an instance can load the order's weights. A trainer may have overwritten the checkpoint with later ones."""
-        digest = await self.examine(monitor, order.checkpoint)
-        if digest and order.digest not in ("", digest):
+        reply = await self.examine(monitor, order.checkpoint)
+        if order.known and reply.origin and reply.origin not in order.known:
+            what = "the instance has started from a checkpoint that the fleet has never had"
+            hint = f"Run `kvferry weights --clear` to deploy it, or repeat the command for {order.version!r} to replace it."
+            raise PeerUnavailableError(what, where=Where(peer=monitor.client.name), hint=hint)
+        if reply.digest and order.digest not in ("", reply.digest):
             what = f"the checkpoint {order.checkpoint!r} no longer has the weights {order.version!r}"
             raise PeerUnavailableError(what, where=Where(peer=monitor.client.name), hint="Give each version its own directory.")
 

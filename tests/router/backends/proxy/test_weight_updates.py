@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import shutil
+from collections import Counter
 
 import pytest
 
@@ -11,6 +12,7 @@ from kvferry.config import Engine
 from kvferry.config.tools import WeightsConfig
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.backends.proxy.weights.plan import Standing, WeightOrder, choose_batch
+from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import listening
@@ -75,11 +77,11 @@ class Fleet:
             assert response.status_code == 200, response.text
         return {content for server in self.servers.values() for content in server.served}
 
-    async def restart(self, name):
+    async def restart(self, name, checkpoint=""):
         server = self.servers[name]
         server.is_down = True
         await eventually(lambda: not self.registry.records[server.url].is_ready, "it is down", 60)
-        server.restart()
+        server.restart(checkpoint)
         server.is_down = False
         await eventually(lambda: self.registry.records[server.url].is_ready, "it is up", 60)
 
@@ -163,6 +165,22 @@ async def test_rolling_update_keeps_serving_and_stops_at_a_failure(fleet):
     await eventually(lambda: fleet.router.router.backend._proxies[fleet.engine].weights.get("m").is_done, "the roll ends", 60)
 
 
+@only_vllm
+async def test_roll_reads_each_instance_a_number_of_times_that_does_not_grow_with_the_fleet(fleet, monkeypatch):
+    await fleet.start()
+    reads = Counter()
+    refresh = Monitor.refresh_weights
+
+    async def count(monitor):
+        reads[monitor.client.name] += 1
+        await refresh(monitor)
+
+    monkeypatch.setattr(Monitor, "refresh_weights", count)
+    assert (await fleet.update(1, rolling=True)).status_code == 200
+    # These are for the call's checks, the start of the roll, the instance's own load, and the end.
+    assert list(reads.values()) == [4] * 4
+
+
 async def test_silent_instance_holds_up_no_other_and_is_resumed_when_it_returns(fleet):
     await fleet.start()
     silent = fleet.servers["d"]
@@ -217,6 +235,23 @@ async def test_overwritten_checkpoint_is_not_replayed_under_the_old_version(flee
     assert (fleet.servers["d"].content, await fleet.generate(4)) == (0, {1})
 
 
+async def test_instance_that_starts_from_a_new_checkpoint_is_held_instead_of_overwritten(fleet):
+    await fleet.start()
+    for server in fleet.servers.values():
+        server.restart(fleet.save(0))
+    await fleet.update(1)
+    await fleet.update(2)
+    for step in (0, 1):
+        await fleet.restart("d", fleet.save(step))
+        await fleet.wait_for(2)
+    await fleet.restart("d", fleet.save(7))
+    deployed = fleet.servers["d"]
+    await eventually(lambda: "has never had" in fleet.registry.outdated.get(deployed.url, ""), "it is held", 60)
+    assert (deployed.content, await fleet.generate(4)) == (7, {2})
+    assert (await fleet.update(2)).status_code == 200
+    await fleet.wait_for(2)
+
+
 async def test_trainer_that_updates_the_instances_itself_names_the_wanted_version(fleet):
     await fleet.start()
     known = [fleet.servers["p"], fleet.servers["d"]]
@@ -231,7 +266,8 @@ async def test_trainer_that_updates_the_instances_itself_names_the_wanted_versio
         server.is_paused = True
     await eventually(lambda: all(fleet.registry.is_engine_paused(each.url) for each in known), "both are paused", 60)
     waiting = asyncio.create_task(fleet.generate())
-    await fleet.call(version="step-2")
+    operation = (await fleet.call(version="step-2", hold_requests=True)).json()["operation"]
+    assert "`kvferry weights --clear`" in operation["notes"][-1]
     for server in known:
         server.content = 2
         server.version = "step-2"
@@ -241,6 +277,25 @@ async def test_trainer_that_updates_the_instances_itself_names_the_wanted_versio
 
     await fleet.call(clear=True)
     assert not fleet.registry.outdated
+
+
+async def test_only_a_flag_takes_a_model_out_of_service_and_status_then_fails(fleet):
+    async def is_failing():
+        fleet.router.router.admin._clear_caches()
+        warnings = (await fleet.call("GetCluster")).json().get("warnings", ())
+        return any(each["severity"] == "error" and each.get("affectsClients") for each in warnings)
+
+    await fleet.start()
+    assert (await fleet.call(version="list")).status_code == 400
+    fleet.servers["p"].version = "only on a prefill instance"
+    assert (await fleet.call(like_instance=fleet.servers["p"].url)).status_code == 400
+    fleet.servers["p"].version = ""
+    assert await fleet.generate(2) == {0}
+    assert not await is_failing()
+    assert (await fleet.call(version="list", hold_requests=True)).status_code == 200
+    assert await is_failing()
+    await fleet.call(clear=True)
+    assert not await is_failing()
 
 
 async def test_restarted_router_without_a_directory_finishes_the_update(fleet, monkeypatch):
@@ -307,6 +362,7 @@ async def test_bad_calls_are_refused_before_any_instance_is_called(fleet):
         {"checkpoint": "/a", "clear": True},
         {"version": "a", "checkpoint": "/a", "handle": "b"},
         {"version": "a", "rolling": True},
+        {"version": "a", "checkpoint": "/a", "hold_requests": True},
         {"version": "a", "checkpoint": "/a", "in_flight": "later"},
     )
     assert [(await fleet.call(**fields)).status_code for fields in bad] == [400] * len(bad)

@@ -1,0 +1,118 @@
+"""Decides whether new weights replace every tensor of a model with one that fits.
+
+The engines accept missing tensors and load a part of a larger one, and then generate wrong text. The reference is the checkpoint
+from which the engine started.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from safetensors import SafetensorError, safe_open
+
+from kvferry.errors import LayoutMismatchError, ModelFilesError
+from kvferry.workers.client.spec import get_dtype_name
+from kvferry.workers.loaded_files import find_consolidated, find_safetensors
+from kvferry.workers.models import read_json
+
+# The dtypes that a loader converts into each other, as safetensors and torch name them.
+_PLAIN_DTYPES = frozenset({"BF16", "F16", "F32", "F64", "bfloat16", "float16", "float32", "float64"})
+_LAYER = re.compile(r"\.(\d+)\.")
+# Tensors that the engines compute themselves, or that only a drafter reads. Trainers leave them out.
+_UNUSED = re.compile(r"inv_freq$|(^|\.)mtp[._]")
+_HEAD = "lm_head.weight"
+
+
+class TensorType(NamedTuple):
+    dtype: str
+    shape: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ModelTensors:
+    """The tensors of a checkpoint by name, and what its configuration says about them."""
+
+    tensors: Mapping[str, TensorType]
+    num_layers: float = math.inf
+    is_tied: bool = False
+
+    def is_needed(self, name: str) -> bool:
+        is_draft_layer = _find_layer(name) >= self.num_layers
+        is_tied_head = self.is_tied and name.endswith(_HEAD)
+        return not (is_draft_layer or is_tied_head or _UNUSED.search(name))
+
+
+def find_misfit(model: ModelTensors, update: ModelTensors) -> str:
+    """Describe a tensor that ``update`` lacks or that does not fit ``model``, or return ""."""
+    if model.is_tied and not update.is_tied:
+        return "it does not tie lm_head to the embeddings, but the model does"
+    surplus = Counter[int]()
+    for name, tensor in update.tensors.items():
+        if model.is_needed(name):
+            surplus[_find_layer(name)] += math.prod(tensor.shape)
+    needed = {name: tensor for name, tensor in model.tensors.items() if model.is_needed(name)}
+    for name, tensor in needed.items():
+        surplus[_find_layer(name)] -= math.prod(tensor.shape)
+    for name, expected in needed.items():
+        found = update.tensors.get(name)
+        # Loaders accept several spellings, such as fused experts, so another name counts if the layer is no smaller.
+        if found is None and surplus[_find_layer(name)] < 0:
+            return f"it lacks the tensor {name!r}"
+        if found is not None and not _fits(found, expected):
+            return f"its tensor {name!r} is {_describe(found)}, but the model's is {_describe(expected)}"
+    return ""
+
+
+def require_fit(directory: Path, weights: Mapping[str, Any]) -> None:
+    """Raise LayoutMismatchError unless a published state dict can replace the checkpoint in ``directory``."""
+    tensors = {name: TensorType(get_dtype_name(each.dtype), tuple(each.shape)) for name, each in weights.items()}
+    model = read_model(directory)
+    if misfit := find_misfit(model, ModelTensors(tensors, is_tied=model.is_tied)):
+        raise LayoutMismatchError("the published state dict does not replace the model's weights", why=misfit)
+
+
+@lru_cache(1)
+def read_model(directory: Path) -> ModelTensors:
+    """Return the tensors from which an engine started. There are none if it has no such files, or they have been removed."""
+    try:
+        return read_checkpoint(directory)
+    except (ModelFilesError, OSError, SafetensorError):
+        return ModelTensors({})
+
+
+def read_checkpoint(directory: Path, *, is_tied: bool = False) -> ModelTensors:
+    """Read the headers of a checkpoint's safetensors files. ``is_tied`` applies unless its config.json says otherwise."""
+    shards = [each for each in find_safetensors(directory) if each.is_file()]
+    consolidated = find_consolidated(directory)
+    tensors = {}
+    for path in [each for each in shards if each not in consolidated] or consolidated:
+        with safe_open(path, framework="numpy") as file:
+            for name in file.keys():  # noqa: SIM118 - the file is not iterable
+                tensor = file.get_slice(name)
+                tensors[name] = TensorType(tensor.get_dtype(), tuple(tensor.get_shape()))
+    config: dict[str, Any] = read_json(directory, "config.json") if (directory / "config.json").is_file() else {}
+    config |= config.get("text_config") or {}
+    return ModelTensors(tensors, config.get("num_hidden_layers") or math.inf, config.get("tie_word_embeddings", is_tied))
+
+
+def _find_layer(name: str) -> int:
+    """Return the number of a tensor's layer, or -1."""
+    found = _LAYER.search(name)
+    return int(found[1]) if found else -1
+
+
+def _fits(found: TensorType, expected: TensorType) -> bool:
+    are_scalars = math.prod(found.shape) == math.prod(expected.shape) == 1
+    is_quantized_alike = (found.dtype in _PLAIN_DTYPES) == (expected.dtype in _PLAIN_DTYPES)
+    return is_quantized_alike and (are_scalars or found.shape == expected.shape)
+
+
+def _describe(tensor: TensorType) -> str:
+    return f"{tensor.dtype}{list(tensor.shape)}"
