@@ -15,8 +15,9 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from kvferry.common import tracing
-from kvferry.errors import DeadlineExceededError, Where
+from kvferry.errors import ChecksumMismatchError, DeadlineExceededError, Where
 from kvferry.proto.codec.cancellation import is_caller_cancelled
+from kvferry.proto.codec.digests import append_digest, strip_digest
 from kvferry.proto.codec.rpc import STREAM_SECONDS, Rpc
 
 Q = TypeVar("Q")
@@ -41,7 +42,7 @@ class CallStream(Generic[Q, A]):
         # A trace context travels in a call's metadata, which a stream has only once.
         if self._is_busy or asyncio.get_running_loop().time() < self._refused_until or tracing.get_headers():
             return None
-        message = self._method.request.write(request).SerializeToString()
+        message = append_digest(self._method.request.write(request).SerializeToString())
         response = None
         self._is_busy = True
         try:
@@ -63,11 +64,12 @@ class CallStream(Generic[Q, A]):
                 self._stream = self._channel.stream_stream(self._method.path)(timeout=STREAM_SECONDS)
             await self._stream.write(message)
             raw = await self._stream.read()
-            return wire.read(wire.message.FromString(raw)) if isinstance(raw, bytes) else None
+            if isinstance(raw, bytes):
+                return wire.read(wire.message.FromString(strip_digest(raw, self._method.method, "")))
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             if is_new and await self._stream.code() in _REFUSALS:  # The server runs an earlier release, for now.
                 self._refused_until = asyncio.get_running_loop().time() + STREAM_SECONDS
-        except (grpc.aio.BaseError, DecodeError, ValueError):
+        except (grpc.aio.BaseError, ChecksumMismatchError, DecodeError, ValueError):
             return None
         except asyncio.CancelledError:  # gRPC also raises this when the channel is closed.
             if is_caller_cancelled():

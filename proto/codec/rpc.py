@@ -29,6 +29,7 @@ from kvferry.node import Refusal
 from kvferry.proto.codec.activity import get_activity
 from kvferry.proto.codec.cancellation import is_caller_cancelled, isolate
 from kvferry.proto.codec.derive import Wire
+from kvferry.proto.codec.digests import append_digest, strip_digest
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.spans import add_trace, continue_trace
@@ -416,13 +417,13 @@ def _failure(
 
 
 def _serialize(message: Message) -> bytes:
-    return message.SerializeToString()
+    return append_digest(message.SerializeToString())
 
 
 def _read(wire: Wire[V], raw: bytes, method: str, peer: str) -> V:
-    """Decode a message. Raises ProtocolError if it is malformed or invalid."""
+    """Decode a message. Raises ChecksumMismatchError if it is damaged, and ProtocolError if it is malformed or invalid."""
     try:
-        return wire.read(wire.message.FromString(raw))
+        return wire.read(wire.message.FromString(strip_digest(raw, method, peer)))
     except (DecodeError, ValueError) as error:
         raise ProtocolError(
             f"{method} carried an invalid message",

@@ -1,10 +1,11 @@
-"""A TCP proxy in this process that cuts single connections, as a network does."""
+"""A TCP proxy in this process that cuts single connections or damages their bytes, as a network does."""
 
 from __future__ import annotations
 
 import select
 import socket
 import threading
+from collections.abc import Callable
 
 from kvferry.transfer.protocol.sockets import hang_up
 
@@ -22,6 +23,8 @@ class CutProxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.accepting = True
+        self.transform: Callable[[bytes], bytes] = bytes
+        """Returns what the network makes of each piece that it forwards, in either direction."""
         self.forwarded: list[int] = []
         """Bytes forwarded from the initiator, by connection."""
         self.sources: list[str] = []
@@ -78,7 +81,7 @@ class CutProxy:
                 for sock in select.select([far] if held else [near, far], [], [], _NOTICE_SECONDS)[0]:
                     try:
                         data = sock.recv(1 << 16)
-                        (far if sock is near else near).sendall(data)
+                        (far if sock is near else near).sendall(self.transform(data))
                     except OSError:
                         data = b""
                     if not data:
