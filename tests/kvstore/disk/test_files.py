@@ -19,6 +19,7 @@ from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.disk.files import DiskFolder
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
 from kvferry.transfer import native
 from kvferry.types import BlockId
@@ -70,6 +71,19 @@ def test_corrupt_disk_block_ends_the_read_and_is_removed_from_the_index(tmp_path
     assert files.read(content(2, files), found[:4]) == 4
     assert {record.slot for record in files.records()} == {0, 1, 2, 3, 5}, "the index has forgotten it"
     files.close()
+
+
+def test_flipped_bit_in_any_byte_of_an_index_record_hides_its_block(tmp_path: Path) -> None:
+    stored(tmp_path, [0, 1])
+    path = tmp_path / "index"
+    whole = path.read_bytes()
+    for position in range(DESCRIPTION_BYTES, DESCRIPTION_BYTES + RECORD_BYTES):
+        damaged = bytearray(whole)
+        damaged[position] ^= 1 << position % 8
+        path.write_bytes(damaged)
+        files = opened(tmp_path)
+        assert [record.slot for record in files.records()] == [1], position
+        files.close()
 
 
 def test_bad_sector_loses_only_its_own_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -243,6 +244,29 @@ async def test_peer_gets_the_blocks_before_a_damaged_one(tmp_path: Path) -> None
 
         await eventually(read, "listed and read", 60)
         assert await all_free(there)
+
+
+async def test_flipped_bit_in_any_byte_of_a_block_on_disk_is_a_miss(tmp_path: Path) -> None:
+    """Each block is damaged in another byte, and a restore checks all blocks of its prefix."""
+    num_blocks = LAYOUT.block_bytes
+    num_prompts = num_blocks // POOL_BLOCKS
+    tokens = list(range(POOL_BLOCKS * LAYOUT.block_tokens))
+    prompts = [block_keys(Namespace(str(number)), FINGERPRINT, LAYOUT.block_tokens, tokens) for number in range(num_prompts)]
+    async with daemon(tmp_path, disk_bytes=2 * num_blocks * SLOT_BYTES) as (running, worker):
+        for number, keys in enumerate(prompts):
+            await store(worker, keys, seed=number)
+            await written(tmp_path, (number + 1) * POOL_BLOCKS)
+        await empty_memory(running, worker)
+        records = read_records((tmp_path / "disk" / "index").read_bytes()[DESCRIPTION_BYTES:])
+        with (tmp_path / "disk" / "blocks").open("r+b") as file:
+            for position, record in enumerate(records):
+                offset = record.slot * SLOT_BYTES + position
+                [byte] = os.pread(file.fileno(), 1, offset)
+                os.pwrite(file.fileno(), bytes([byte ^ 1 << position % 8]), offset)
+        for keys in prompts:
+            assert not (await restored(worker, keys)).size
+        disk = (await running.status()).disk
+        assert (disk.restored, disk.damaged) == (0, num_blocks)
 
 
 @pytest.mark.extended

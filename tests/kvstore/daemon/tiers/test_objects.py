@@ -108,6 +108,20 @@ async def test_damaged_object_is_not_cached_and_is_uploaded_again(tmp_path: Path
             await copied(tmp_path, 3)
 
 
+@pytest.mark.slow
+async def test_flipped_bit_in_any_byte_of_an_object_is_a_miss(tmp_path: Path, kept: bytes) -> None:
+    path = objects(tmp_path)[KEYS[RUN_BLOCKS - 1].hex()]
+    whole = path.read_bytes()
+    for position in range(len(whole)):
+        damaged = bytearray(whole)
+        damaged[position] ^= 1 << position % 8
+        path.write_bytes(damaged)
+        async with world(f"file://{tmp_path}") as other:
+            assert await other.tier.bring(KEYS[:RUN_BLOCKS], 0) == 0, position
+            assert other.tier.use().damaged
+            assert not other.arena.any()
+
+
 @pytest.mark.parametrize("during", ["has", "read"])
 @pytest.mark.parametrize("next_model", [None, "n"])
 async def test_download_is_discarded_if_the_worker_detaches_or_changes_model_meanwhile(
