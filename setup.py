@@ -57,8 +57,9 @@ STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GI
 FALLBACK_WARNING = """\
 WARNING: kvferry cannot build its native core, and will use the pure-Python fallback, which is slow and has no RDMA.
   Cause: {reason}
-  It needs a C++17 compiler and Python's headers (g++ and python3-dev on Debian). To retry, run make again, or repeat the pip
-  install with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an error, with the compiler's output.
+  It needs a C++17 compiler and the headers of Python and xxHash (g++, python3-dev and libxxhash-dev on Debian). To retry, run
+  make again, or repeat the pip install with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an
+  error, with the compiler's output.
 """
 
 
@@ -147,10 +148,7 @@ def make_extension() -> Extension:
         sources=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.cpp")),
         depends=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.hpp")),
         include_dirs=[str(NATIVE), str(NANOBIND / "include"), str(NANOBIND / "ext" / "robin_map" / "include")],
-        define_macros=[
-            (name, "1" if has_header(header) else "0")
-            for name, header in (("KVFERRY_XXHASH", "xxhash.h"), ("KVFERRY_VERBS", "infiniband/verbs.h"))
-        ],
+        define_macros=[("KVFERRY_VERBS", "1" if has_header("infiniband/verbs.h") else "0")],
         extra_compile_args=flags,
         extra_link_args=[f"-fsanitize={SANITIZE}"] if SANITIZE else ["-s"],
         language="c++",

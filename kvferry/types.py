@@ -184,7 +184,7 @@ class Verify(Enum):
 
     OFF = "off"
     SAMPLED = "sampled"
-    """Verify the checksums of a subset of the blocks, which varies between transfers."""
+    """Verify a subset of the blocks, which varies between transfers. That is skipped on TCP, which checks every byte."""
     FULL = "full"
 
 

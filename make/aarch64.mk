@@ -5,7 +5,7 @@ ARM_SOURCES := $(wildcard kvferry/native/*.cpp kvferry/native/*/*.cpp)
 ARM_HEADERS := $(wildcard kvferry/native/*.hpp kvferry/native/*/*.hpp)
 # The host supplies only the headers of xxHash and libibverbs, which are the same on every architecture.
 ARM_CXX := aarch64-linux-gnu-g++ -std=c++17 -fPIC -fvisibility=hidden -fno-strict-aliasing -Wall -Wextra \
-	-Wno-missing-field-initializers -DKVFERRY_XXHASH=1 -DKVFERRY_VERBS=1 -Ikvferry/native -idirafter /usr/include
+	-Wno-missing-field-initializers -DKVFERRY_VERBS=1 -Ikvferry/native -idirafter /usr/include
 NANOBIND = $(shell $(BIN)/python -c 'import nanobind; print(nanobind.__path__[0])')
 ARM_PYTHON_FLAGS = $(addprefix -isystem ,$(NANOBIND)/include $(NANOBIND)/ext/robin_map/include $(ARM)/root/usr/include/python3.11) \
 	-idirafter $(ARM)/root/usr/include

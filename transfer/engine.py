@@ -37,7 +37,7 @@ from kvferry.handoff import DataEndpoint, Grant, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksummer import Checks, begin_checksums
-from kvferry.transfer.integrity.checksums import checked_blocks
+from kvferry.transfer.integrity.checksums import checked_blocks, is_needless_sample, without_checksums
 from kvferry.transfer.plan import Blocks, Offsets, Plans, shorten_prefix
 from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.connect import OtherNodeError, unreached
@@ -216,6 +216,7 @@ class Engine:
             return None
         if self._layout.block_tokens != ticket.layout.block_tokens:
             return None
+        ticket = _drop_needless_sample(ticket, link.path)
         checksums = None
         if checked_blocks(ticket.layout, ticket.grant):
             checksums = begin_checksums(self._checks, self._layout, source_blocks, ticket.layout, ticket.grant)
@@ -271,6 +272,7 @@ class Engine:
         If that connection has closed, raises the error that closed it.
         """
         layout = self._layout
+        ticket = _drop_needless_sample(ticket, link.path)
         if layout.block_tokens != ticket.layout.block_tokens:
             layout = with_token_order(layout, ticket.fingerprint)
             ticket = replace(ticket, layout=with_token_order(ticket.layout, ticket.fingerprint))
@@ -479,6 +481,10 @@ class Engine:
                 self._peers.ended(link.target)
             self._replaced.discard(link)
             self._ended = {other for other in self._ended if other.is_alive} | {link}
+
+
+def _drop_needless_sample(ticket: Ticket, path: Path) -> Ticket:
+    return without_checksums(ticket) if is_needless_sample(ticket.grant, path) else ticket
 
 
 def _too_late(target: NodeAddress) -> DeadlineExceededError:

@@ -39,7 +39,7 @@ from kvferry.transfer.receive.acceptor import ACCEPTOR
 from kvferry.transfer.receive.inbound import InboundHandshake, Peers
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.setup_threads import INBOUND
-from kvferry.types import Epoch, GrantId, NodeAddress, Verify
+from kvferry.types import Epoch, GrantId, NodeAddress, Path, Verify
 
 __all__ = ["Gate", "Receiver"]
 
@@ -56,6 +56,7 @@ _REFUSAL_REASONS: dict[Status, Reason | Refusal] = {
     Status.OUT_OF_RANGE: Refusal.OUTSIDE_MEMORY,
     Status.NOT_REGISTERED: Refusal.OUTSIDE_MEMORY,
     Status.NOT_READABLE: Refusal.NOT_READABLE,
+    Status.DAMAGED: Reason.CHECKSUM_MISMATCH,
 }
 _TAG = struct.Struct("<4I")
 _EVENT_KINDS = {kind.value: kind for kind in EventKind}  # A dictionary lookup is faster than calling the enum.
@@ -83,7 +84,7 @@ class Gate(Protocol):
     ) -> None:
         """Handle a sender's checksums of its KV blocks. ``grant`` identifies its permission to write those blocks here.
 
-        ``checksums`` is None if the sender does not support checksums.
+        ``checksums`` is None if the sender computes no sample of checksums: it reads GPU memory, or sends over TCP.
         """
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
@@ -291,7 +292,7 @@ class Receiver:
         if (peer := self._peers.find(link)) is None:
             return _Writer(Where(stage=Stage.HANDOFF), (), has_checksums=True)
         source = () if peer.identity.layout.shard == self._shard else (peer.identity.layout,)
-        writer = self._writers[link] = _Writer(peer.where(), source, peer.checksums)
+        writer = self._writers[link] = _Writer(peer.where(), source, peer.checksums and peer.path is not Path.TCP)
         return writer
 
     def _handle_control_message(self, link: int, data: bytes) -> None:

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from kvferry.errors import (
     CancelledByCallerError,
+    ChecksumMismatchError,
     DeadlineExceededError,
     InternalError,
     KvferryError,
@@ -234,6 +235,12 @@ _STATUS_ERRORS: dict[Status, _ErrorSpec] = {
         "cannot read the source process's memory",
         "the backing file was truncated, or the kernel denied access",
         "Keep pages in an arena, permit ptrace between the two processes, or use --path=tcp.",
+    ),
+    Status.DAMAGED: _ErrorSpec(
+        ChecksumMismatchError,
+        "KV was damaged in transit",
+        "the bytes that arrived over TCP do not match the sender's checksum",
+        "Check both hosts and the network between them for memory and link errors.",
     ),
 }
 

@@ -101,7 +101,7 @@ groups:
           severity: critical
         annotations:
           summary: "KV sent to {{ $labels.instance }} was corrupted in transit."
-          description: Run the sidecars with --verify full until you find the cause.
+          description: Check the memory and links of both hosts. On RDMA or shared memory, use --verify full until you find the cause.
 
       - alert: KvferryHandoffsFailing
         expr: |

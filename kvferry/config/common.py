@@ -187,7 +187,10 @@ streams_option = partial(
     default_text="2, and up to 32 TCP connections if that is faster",
 )
 verify_option = partial(
-    transfer_option, Verify.SAMPLED, "Which received blocks are checked against the sender's checksums: none, a sample, or all."
+    transfer_option,
+    Verify.SAMPLED,
+    "Which received blocks are also compared with the sender's memory: none, a sample on RDMA and shared memory, or all. TCP "
+    "checks every byte in transit in any case.",
 )
 quota_option = partial(
     tenants_option,

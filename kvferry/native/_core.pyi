@@ -11,7 +11,7 @@ import numpy.typing as npt
 from kvferry.transfer.native.fallback import Doorbell as Doorbell
 from kvferry.transfer.native.fallback import Endpoint as Endpoint
 from kvferry.transfer.native.fallback import Link as Link
-from kvferry.transfer.native.fallback import checksums as checksums  # The core lacks `checksums` if built without xxhash.h.
+from kvferry.transfer.native.fallback import checksums as checksums
 from kvferry.transfer.native.fallback import copy as copy
 from kvferry.transfer.native.fallback import create_doorbell as create_doorbell
 from kvferry.transfer.native.fallback import create_ring as create_ring
@@ -29,8 +29,8 @@ def limit_copy(
 def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
-# Copies byte ranges from `src` to `dst`, and returns their XXH3 digests as checksums() would. It needs xxhash.h, and AVX2 on
-# x86-64. Its arguments are dst, src, dst_offsets, src_offsets, lengths and ends.
+# Copies byte ranges from `src` to `dst`, and returns their XXH3 digests as checksums() would. On x86-64 it needs AVX2.
+# Its arguments are dst, src, dst_offsets, src_offsets, lengths and ends.
 copy_and_hash: Callable[[_Bytes, _Bytes, _Words, _Words, _Words, _Words], list[int]] | None
 
 # Limits how much later shared-memory links map of each region of a peer, and returns the previous limit. It is for tests.
@@ -111,7 +111,7 @@ class Polled:
     # Takes a link or endpoint that wait() returned out of the poller.
     def remove(self) -> None: ...
 
-# Computes the XXH3 checksums of groups of byte ranges incrementally. The core lacks this class if built without xxhash.h.
+# Computes the XXH3 checksums of groups of byte ranges incrementally.
 class Hasher:
     def __init__(self, offsets: _Words, lengths: _Words, ends: _Words, /) -> None: ...
     # Continues hashing until each checksum covers the fraction `done` / `total` of its bytes, and returns the checksums so far.

@@ -24,6 +24,7 @@ class Status(IntEnum):
     MALFORMED = 10  # The peer violated the protocol.
     NOT_READABLE = 11
     SOURCE_LOST = 12  # The source is unreadable: its file was truncated or the kernel denied access.
+    DAMAGED = 13  # Bytes changed on their way over TCP.
 
 
 class EventKind(IntEnum):

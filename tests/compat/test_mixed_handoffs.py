@@ -1,4 +1,4 @@
-"""Released engines and sidecars hand off to this version's and back, as they do during a rolling upgrade."""
+"""Released engines hand off to this version's and back, if their sidecars have one version. Other sidecars refuse each other."""
 
 import itertools
 import json
@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from kvferry.errors import VersionMismatchError
 from kvferry.transfer.exchange.turns import Turns
 from tests.compat import versioned_engines
 from tests.support import released
@@ -18,8 +19,7 @@ from tests.support.daemons import Daemon
 pytestmark = pytest.mark.slow
 
 # The versions of an engine and of its sidecar.
-INSTANCES = ("old/old", "old/new", "new/old", "new/new")
-PAIRS = [*itertools.combinations(INSTANCES, 2), ("old/new", "old/new"), ("new/old", "new/old")]
+PAIRS = [("old/new", "new/new"), ("old/old", "new/old"), ("old/new", "old/new"), ("new/old", "new/old")]
 QUIET_SECONDS = 0.05
 _numbers = itertools.count()
 
@@ -125,10 +125,22 @@ def test_earlier_releases_except_the_oldest_hand_off_kv_to_and_from_the_current_
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
+@pytest.mark.parametrize("pair", [("old/old", "new/new"), ("new/new", "old/old")], ids=["from old", "to old"])
+def test_sidecars_of_different_data_plane_versions_refuse_a_handoff(versions, pair):
+    with (
+        versions.open_engine(pair[0], 0, "client", 1, 0) as (prefill, sources),
+        versions.open_engine(pair[1], 1, "client", 1, 0) as (decode, _),
+    ):
+        prefill("prefill", "refused", 1)
+        decode("load", "refused", sources, False)
+        with pytest.raises((AssertionError, VersionMismatchError), match=r"VersionMismatchError|version 02 on the peer"):
+            decode("wait", "refused", True)
+
+
 @pytest.mark.usefixtures("slow_link")
 @pytest.mark.parametrize("kind", ["arena", "staged", "client"])
 def test_earlier_releases_serve_the_small_parts_of_a_slow_link(versions, kind):
-    for pair in (("old/old", "new/new"), ("old/new", "new/old")):
+    for pair in PAIRS[:2]:
         versions.hand_off_and_back(pair, (kind, kind))
 
 
@@ -136,8 +148,8 @@ def test_earlier_releases_serve_the_small_parts_of_a_slow_link(versions, kind):
 def test_earlier_releases_except_the_oldest_hand_off_kv_with_the_current_one_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
         versions = Versions(tmp_path, commit, stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")
-        for instance, kind in itertools.product(INSTANCES, ("staged", "client")):
-            versions.hand_off_and_back((instance, "new/new"), (kind, kind))
+        for pair, kind in itertools.product(PAIRS[:2], ("staged", "client")):
+            versions.hand_off_and_back(pair, (kind, kind))
 
 
 @pytest.mark.usefixtures("slow_link")
@@ -147,4 +159,4 @@ def test_oldest_kvferry_release_hands_off_kv_to_and_from_the_current_one(tmp_pat
         versions = Versions(tmp_path, "0a052db", stack)
         for pair in PAIRS:
             versions.hand_off_and_back(pair, ("arena", "arena"))
-        versions.hand_off_and_back(("old/old", "new/new"), ("arena", "arena"), (1, 2), 2)
+        versions.hand_off_and_back(("old/new", "new/new"), ("arena", "arena"), (1, 2), 2)

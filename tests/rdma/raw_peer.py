@@ -22,6 +22,7 @@ from kvferry.types import Path
 from tests.rdma.posting import end_of, move
 from tests.transfer.devices import ADDRESS
 from tests.transfer.hand_made import COMMAND, MAGIC, Writer
+from tests.transfer.native.native_rig import sealed
 from tests.transfer.transports.target_rig import PATIENCE, Target
 
 __all__ = ["ANSWER", "RANGE", "SCOPE", "WRITE", "RawPeer"]
@@ -66,7 +67,7 @@ class RawPeer(Writer):
 
     def ask(self, window: int, epoch: int, region: int = 0, op: int = 0) -> None:
         """For the keys of a window."""
-        self.sock.sendall(COMMAND.pack(MAGIC, SCOPE, 0, 0, op, 0, 0, window, epoch, region, bytes(16), 0, 0, 0))
+        self.sock.sendall(sealed(COMMAND.pack(MAGIC, SCOPE, 0, 0, op, 0, 0, window, epoch, region, bytes(16), 0, 0, 0)))
 
     def heard(self) -> tuple[int, Any]:
         """Status and ranges of the next answer."""
@@ -76,7 +77,8 @@ class RawPeer(Writer):
         if kind == CLOSED:
             return self.heard()
         body = bytearray(nbytes)
-        receive_into(self.sock, [memoryview(body)] if nbytes else [], PATIENCE)
+        digest = bytearray(8)
+        receive_into(self.sock, [memoryview(body), memoryview(digest)] if nbytes else [], PATIENCE)
         return status, np.frombuffer(body, RANGE)
 
     def keys(self, grant: Grant) -> Any:

@@ -21,6 +21,7 @@ from kvferry.transfer.verbs.gid import choose_gid
 from tests.rdma.raw_peer import ANSWER, RANGE
 from tests.transfer.devices import ADDRESS
 from tests.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.native.native_rig import sealed, with_digest
 from tests.transfer.transports.target_rig import PATIENCE
 
 ACK = 1
@@ -61,7 +62,8 @@ class FalseTarget:
 
     def say(self, kind: int, window: int, *ranges: tuple[int, int, int, int, int]) -> None:
         body = np.array(list(ranges), RANGE).tobytes()
-        self.sock.sendall(ANSWER.pack(MAGIC, kind, 0, 0, window, 1, 0, len(body)) + body)
+        head = sealed(ANSWER.pack(MAGIC, kind, 0, 0, window, 1, 0, len(body)))
+        self.sock.sendall(head + with_digest(body) if body else head)
 
     def ended(self) -> Status:
         """How the oldest batch did."""
@@ -106,7 +108,7 @@ def test_invalid_rkeys_from_the_target_fail_the_write_batch(
 
 def test_batch_fails_at_its_deadline_if_the_target_never_responds(target: FalseTarget) -> None:
     target.submit(5, 0.1)
-    target.sock.sendall(ANSWER.pack(MAGIC, SCOPE, 0, 0, 5, 1, 0, 32))  # and not its body
+    target.sock.sendall(sealed(ANSWER.pack(MAGIC, SCOPE, 0, 0, 5, 1, 0, 32)))  # and not its body
     assert target.ended() is Status.DEADLINE
     assert target.link.rails == 1
 

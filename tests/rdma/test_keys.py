@@ -15,6 +15,7 @@ from kvferry.types import Path
 from tests.rdma.raw_peer import ANSWER, SCOPE, WRITE, RawPeer
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
 from tests.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.native.native_rig import sealed
 from tests.transfer.transports.far_end import wait_until
 
 RELEASE = 7
@@ -35,7 +36,7 @@ def region_target(rig, port, monkeypatch):
 
 
 def pack(kind, window, epoch, op=0, count=0):
-    return COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0)
+    return sealed(COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0))
 
 
 def test_each_writable_range_gets_its_own_rkey_once_enough_memory_windows_are_allocated(rig, port):

@@ -21,6 +21,7 @@ from kvferry.transfer.verbs.faults import WorkStatus
 from kvferry.types import Epoch
 from tests.rdma.raw_peer import SCOPE, WRITE, RawPeer
 from tests.transfer.hand_made import COMMAND, MAGIC, WHOLE, landed, tag_of
+from tests.transfer.native.native_rig import sealed, with_digest
 from tests.transfer.transports.target_rig import LAYOUT, Target
 
 SEEDS = 36
@@ -87,7 +88,8 @@ class Attacker:
         self.is_heard = False
         kind = self.random.randrange(8)
         nbytes = self.random.choice(EDGES)
-        frame = COMMAND.pack(MAGIC, kind, 0, 0, 1, 0, 1, 1, 1, 0, bytes(16), 0, 0, nbytes) + self.random.randbytes(nbytes % 1024)
+        head = sealed(COMMAND.pack(MAGIC, kind, 0, 0, 1, 0, 1, 1, 1, 0, bytes(16), 0, 0, nbytes))
+        frame = head + with_digest(self.random.randbytes(nbytes % 1024))
         peer.sock.sendall(frame[: self.random.randint(1, len(frame))])
 
     def lose(self, _: RawPeer) -> None:

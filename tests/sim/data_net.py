@@ -2,8 +2,8 @@
 
 A write is *sent*, then *lands* in two halves. By TCP its bytes leave the sender when it is sent and land even where the sender
 has given it up since; on one machine the target copies from the sender's memory while it lands, and what was given up meanwhile
-does not count. That is what ``transfer/native`` does, and this stands in for it. Whatever a write touches is compared with who
-holds it (invariants I1 and I5).
+does not count. Bytes that change on their way over TCP land, but fail their digest. That is what ``transfer/native`` does, and
+this stands in for it. Whatever a write touches is compared with who holds it (invariants I1 and I5).
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import Layout
 from kvferry.native.status import Status
 from kvferry.node import RailUse
+from kvferry.transfer.native.fallback.frames import compute_digest
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass
@@ -34,7 +35,7 @@ from tests.sim.control_net import TICK
 from tests.sim.faults import Faults
 from tests.sim.loop import Life, Process, SimLoop
 
-__all__ = ["DataNet", "DataPort", "SimLink", "SimTransport", "Violation"]
+__all__ = ["DataNet", "DataPort", "SimLink", "SimTransport", "Violation", "flip_bit"]
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -68,12 +69,13 @@ class _Window:
 
 @dataclass(eq=False)
 class _Write:
-    """``payload``: the bytes of each extent, once they have left the sender."""
+    """``payload``: the bytes of each extent, once they have left the sender. ``digest``: theirs, if the way has changed them."""
 
     link: SimLink
     batch: Batch
     since: float
     payload: list[Bytes] | None = None
+    digest: bytes | None = None
     given_up: bool = False
     ended: bool = False
     broken: bool = False
@@ -158,7 +160,11 @@ class DataPort:
         assert store is not None
         if whole:
             span = PagesReady(*np.frombuffer(write.batch.tag, "<u4").tolist())
-            self._tell(store.arrived, scope.grant, scope.epoch, span, write.nbytes, self._find_other_shard(write.link))
+            source = self._find_other_shard(write.link)
+            if write.link.path is Path.TCP:
+                where = Where(Stage.HANDOFF, str(write.link.source.identity.address), Path.TCP)
+                self._tell(store.vouched, scope.grant, scope.epoch, None, where, source)
+            self._tell(store.arrived, scope.grant, scope.epoch, span, write.nbytes, source)
         if window.closed and not window.landing:
             del self._windows[scope.grant]
             self._tell(store.quiet, scope.grant, scope.epoch)
@@ -237,7 +243,7 @@ class SimLink:
         self.target = target
         self.ended = False
         self._net = net
-        self._path = path
+        self.path = path
         self._under_way: dict[int, _Write] = {}
         self._done: list[Completion] = []
         self._last_arrival = 0.0
@@ -334,7 +340,7 @@ class SimLink:
         if net.chance.random() >= net.faults.reorder:
             arrival = self._last_arrival = max(self._last_arrival + TICK, arrival)
         leaves = net.loop.time() + (arrival - net.loop.time()) * net.chance.random()
-        if self._path is Path.TCP:
+        if self.path is Path.TCP:
             net.at(leaves, self.source.process, self._leave, write)
         if net.chance.random() < net.faults.cut:
             net.at(leaves, None, self.cut)
@@ -344,6 +350,13 @@ class SimLink:
         """The sender's kernel has the bytes."""
         if not write.given_up:
             write.payload = self._read(write)
+            if self._net.draw_damage():
+                write.digest = compute_digest(part.data for part in write.payload)
+                flip_bit(self._net.chance.choice(write.payload), self._net.chance)
+
+    def is_intact(self, write: _Write) -> bool:
+        assert write.payload is not None
+        return compute_digest(part.data for part in write.payload) == write.digest
 
     def _read(self, write: _Write) -> list[Bytes]:
         if not write.given_up:
@@ -357,7 +370,7 @@ class SimLink:
         net = self._net
         if self._broken or (write.payload is None and write.given_up):
             return
-        if self._is_apart() or (self._path is Path.TCP and write.payload is None):  # its sender may stand still
+        if self._is_apart() or (self.path is Path.TCP and write.payload is None):  # its sender may stand still
             self._again(self.target.process, self._land, write)
             return
         if write.batch.scope and write.batch.scope.grant in self.target.expected:
@@ -379,6 +392,10 @@ class SimLink:
         if write.broken:
             return
         self._place(write, 1)
+        if write.digest is not None and not self.is_intact(write):
+            self.target.end(write, whole=False)
+            self._answer(write, Status.DAMAGED)
+            return
         counts = write.payload is not None or not write.given_up
         if self._net.chance.random() < self._net.faults.duplicate and counts:
             self._repeat(write)
@@ -483,9 +500,14 @@ class DataNet:
         self.parted = parted
         self.at = at
         self.ports: dict[str, DataPort] = {}
+        self.draw_damage: Callable[[], bool] = lambda: False
 
     def later(self, process: Process | None, callback: Callable[..., object], *arguments: Any) -> None:
         self.at(self.loop.time() + self.latency(), process, callback, *arguments)
+
+
+def flip_bit(data: Bytes | bytearray, chance: Random) -> None:
+    data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
 
 
 def _overlap(batch: Batch) -> bool:

@@ -25,6 +25,7 @@ from kvferry.transfer.protocol.sockets import read_frame_with_descriptors, send_
 from kvferry.transfer.protocol.wire import Frame, Hello, Identity, Refuse, Welcome, encode
 from kvferry.transfer.regions import Bytes, Regions
 from kvferry.types import Path
+from tests.transfer.native.native_rig import sealed, with_digest
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, PATIENCE, SharedArena, Target, address
 
 __all__ = ["WHOLE", "Writer", "command", "eventually", "landed", "open_descriptors", "refused", "works"]
@@ -160,7 +161,8 @@ def command(grant: Grant, span: PagesReady) -> tuple[bytes, int]:
     head = COMMAND.pack(
         MAGIC, 1, 0, 0, 1, 0, 1, grant.grant, grant.epoch, 0, tag_of(span), len(to.offsets), 0, to.bytes
     )  # fmt: skip
-    return head + np.stack([to.offsets, to.lengths], axis=1).astype("<u8").tobytes(), to.bytes
+    table = np.stack([to.offsets, to.lengths], axis=1).astype("<u8").tobytes()
+    return sealed(head) + with_digest(table), to.bytes
 
 
 def refused(writer: Writer) -> KvferryError:

@@ -17,8 +17,7 @@ from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import CROSS_LAYER, HND
 from kvferry.transfer.grants import GrantState, writable
 from kvferry.transfer.integrity import checksummer
-from kvferry.transfer.protocol import wire
-from kvferry.transfer.protocol.wire import Hello, Welcome
+from kvferry.transfer.protocol.wire import Hello
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.types import BlockId, Path
@@ -74,9 +73,8 @@ def test_kv_sent_in_several_partial_handoffs_passes_checksum_verification(path: 
     target.gate.wait_complete(grant)
 
 
-@pytest.mark.parametrize("every", [1, 3])
 def test_transfer_completes_although_its_checksum_messages_arrive_duplicated_and_out_of_order(
-    rig: Rig, every: int, monkeypatch: pytest.MonkeyPatch
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notes = []
     send_note = ReconnectingLink.note
@@ -84,7 +82,7 @@ def test_transfer_completes_although_its_checksum_messages_arrive_duplicated_and
     monkeypatch.setattr(ReconnectingLink, "note", lambda link, data: not notes.append((link, data)))
     target = rig.target()
     source = rig.source(PathPolicy.TCP)
-    grant = target.gate.open(10 * size, size, checksum_every=every)
+    grant = target.gate.open(10 * size, size, checksum_every=1)
     blocks = source.blocks(grant.tokens)
     for first, end in pairwise((1, 4, 7, 10)):
         part = replace(grant, cached_tokens=first * size, tokens=end * size, blocks=grant.blocks[:end])
@@ -93,16 +91,6 @@ def test_transfer_completes_although_its_checksum_messages_arrive_duplicated_and
         handoff.future.result(PATIENCE)
     for index in (2, 0, 0, 2, 1):
         assert send_note(*notes[index])
-    target.gate.wait_complete(grant)
-
-
-def test_receiver_of_an_earlier_version_gets_checksums_in_the_old_frame_format(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.transfer.receive.inbound.Welcome", lambda *fields, **_: Welcome(*fields[:3]))
-    monkeypatch.delitem(wire._MAX_BODY, wire._FrameType.CHECKSUMS_AT)
-    target = rig.target()
-    source = rig.source(PathPolicy.TCP)
-    grant = target.gate.open(50, checksum_every=1)
-    arrived(source, target, grant).finish().result(PATIENCE)
     target.gate.wait_complete(grant)
 
 
@@ -128,11 +116,21 @@ def test_corrupt_byte_fails_the_transfer_with_an_error_naming_the_transport_peer
         target.gate.wait_all_free()
 
 
-def test_writer_of_an_earlier_version_completes_without_checksums(path: Path, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("shm", "tcp", "verbs"):
-        monkeypatch.setattr(f"kvferry.transfer.transports.{module}.Hello", partial(Hello, checksums=False))
+def test_sample_is_neither_sent_nor_awaited_over_tcp(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    notes = []
+    monkeypatch.setattr(ReconnectingLink, "note", lambda _, data: not notes.append(data))
     target = rig.target()
-    source = rig.source(POLICIES[path])
+    source = rig.source(PathPolicy.TCP)
+    grant = target.gate.open(100, checksum_every=2)
+    arrived(source, target, grant).finish().result(PATIENCE)
+    target.gate.wait_complete(grant)
+    assert not notes
+
+
+def test_writer_that_declares_no_checksums_completes_without_them(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.transfer.transports.shm.Hello", partial(Hello, checksums=False))
+    target = rig.target()
+    source = rig.source(PathPolicy.SHM)
     grant = target.gate.open(50, checksum_every=1)
     as_it_reads_it = replace(grant, checksum_every=0)
     handoff = source.engine.open(target.ticket(as_it_reads_it), source.blocks(grant.tokens), PATIENCE)

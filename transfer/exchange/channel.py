@@ -15,10 +15,11 @@ from typing import Any
 
 import msgspec
 
-from kvferry.errors import KvferryError
+from kvferry.errors import ChecksumMismatchError, KvferryError
 from kvferry.transfer import native
 from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.transfer.exchange.messages import FromRank, Hello, Message, Ping
+from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.authentication import Cipher
 from kvferry.transfer.protocol.wire import error_fields, read_error
 
@@ -78,7 +79,11 @@ class Channel:
         kinds: The union of the messages to accept. Anything else closes the channel.
         on_messages: Called on the event loop with the messages of each read. An exception closes the channel.
         on_close: Called once on the event loop, unless :meth:`close` came first.
-        cipher: Encrypts the connection.
+        cipher: Encrypts the connection, which also detects damage.
+        is_remote: Whether the connection may cross a network. Without a ``cipher``, its bytes then travel in checked records.
+
+    Attributes:
+        damage: The error that closed the channel, if a record arrived damaged.
     """
 
     def __init__(
@@ -88,6 +93,8 @@ class Channel:
         on_messages: Callable[[list[Any]], None],
         on_close: Callable[[], None],
         cipher: Cipher | None = None,
+        *,
+        is_remote: bool = False,
     ) -> None:
         sock.setblocking(False)
         self.num_reads = 0
@@ -98,6 +105,8 @@ class Channel:
         self._on_messages = on_messages
         self._on_close = on_close
         self._cipher = cipher
+        self._records = RecordReader(_MAX_BACKLOG_BYTES) if is_remote and cipher is None else None
+        self.damage: ChecksumMismatchError | None = None
         self._loop = asyncio.get_running_loop()
         # The lock guards the unsent bytes and the cipher, and keeps the socket from being closed during a write.
         self._lock = threading.Lock()
@@ -119,6 +128,8 @@ class Channel:
             log.exception("closing a hand-off channel because a message cannot be encoded")
             self.disconnect()
             return
+        if self._records is not None:
+            data = seal_record(data)
         with self._lock:
             if not self.is_open:
                 return
@@ -154,6 +165,10 @@ class Channel:
         try:
             if data and (messages := self._decode(data)):
                 native.call_batched(self._on_messages, messages)
+        except ChecksumMismatchError as error:
+            log.warning("closing a hand-off channel: %s", error)
+            self.damage = error
+            data = b""
         except Exception as error:  # noqa: BLE001 - the later messages are lost, so the channel cannot go on
             log.warning("closing a hand-off channel after an invalid message: %.500r", str(error))
             data = b""
@@ -186,6 +201,8 @@ class Channel:
         if self._cipher is not None:
             with self._lock:
                 data = self._cipher.decrypt(data)
+        elif self._records is not None:
+            data = self._records.read(data)
         received = self._received
         messages = []
         received += data

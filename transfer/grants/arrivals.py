@@ -17,10 +17,11 @@ from msgspec import Struct
 from kvferry.errors import ChecksumMismatchError, ProtocolError, Where
 from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import Layout, Shard
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks, differing
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks, differing, is_needless_sample
 from kvferry.transfer.integrity.coverage import Coverage
 from kvferry.transfer.invariants import hold_true
 from kvferry.transfer.plan import Overlap, find_overlap, require_span, span_bytes
+from kvferry.types import Path
 
 __all__ = ["Arrivals"]
 
@@ -131,8 +132,12 @@ class Arrivals:
     def add_checksums(self, checksums: Sequence[int] | None, where: Where, source: Layout | None) -> bool:
         """Record a sender's checksums. Return False if they are duplicates, or were only buffered because they are out of order.
 
+        ``checksums`` is None if the sender's connection, ``where``, brings none. Over TCP that holds only for a sample.
+
         Raises ProtocolError if there are more checksums than expected.
         """
+        if checksums is None and where.path is Path.TCP and not is_needless_sample(self._grant, where.path):
+            return False
         writer = self._get_writer(source)
         num_missing = len(writer.checked) - len(writer.checksums)
         if num_missing and isinstance(checksums, PlacedChecksums):
@@ -141,7 +146,9 @@ class Arrivals:
         elif not num_missing or _is_retransmission(checksums or (), writer.checksums):
             return False
         if checksums is None:
-            writer.checked = writer.checked[: len(writer.checksums)]
+            # An earlier part may have brought checksums over another path, but they can only be compared as a whole.
+            writer.checked = range(0)
+            writer.checksums = ()
             self.num_missing -= num_missing
         elif 0 < len(checksums) <= num_missing:
             writer.checksums += tuple(checksums)

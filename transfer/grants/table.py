@@ -234,7 +234,7 @@ class GrantTable:
     ) -> tuple[Command, ...]:
         """Record a sender's checksums of its KV blocks. ``grant`` identifies its permission to write those blocks here.
 
-        If ``checksums`` is None, the sender does not support checksums, and its pages are not verified. The transfer fails if
+        If ``checksums`` is None, the sender computes none, and only its transport checks the pages. The transfer fails if
         more checksums arrive than expected. Duplicate messages are ignored, because a sender resends them after a connection
         failure. Messages for a transfer that has ended are also ignored.
         """

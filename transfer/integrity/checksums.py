@@ -2,6 +2,9 @@
 
 A block's checksum covers the bytes that the writer must transfer, in the order that the target layout stores them within a block.
 Both ends therefore get the same value for the same content, even if their block sizes or axis orders differ.
+
+These checksums compare the two pools. They come on top of the transport's own check, which covers every byte in transit: the
+core's digests on TCP, and the NIC's CRC on RDMA.
 """
 
 from __future__ import annotations
@@ -14,11 +17,11 @@ from typing import NamedTuple
 import numpy as np
 
 from kvferry.common.backports import Self
-from kvferry.handoff import Grant, PagesReady
+from kvferry.handoff import Grant, PagesReady, Ticket
 from kvferry.layout import Axis, Layout
 from kvferry.transfer.plan import Blocks, Offsets, Plans
 from kvferry.transfer.runs import joined_runs
-from kvferry.types import BlockId, Epoch, GrantId, RequestId, Verify
+from kvferry.types import BlockId, Epoch, GrantId, Path, RequestId, Verify
 
 __all__ = [
     "CHECKSUM_EVERY",
@@ -30,8 +33,10 @@ __all__ = [
     "count_ordered_layers",
     "differing",
     "find_whole_blocks",
+    "is_needless_sample",
     "narrow_target",
     "plan_first_block",
+    "without_checksums",
 ]
 
 # Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
@@ -68,6 +73,22 @@ class PlacedChecksums(tuple[int, ...]):  # noqa: SLOT001 - a tuple cannot have a
         placed = super().__new__(cls, values)
         placed.first_block = first_block
         return placed
+
+
+def is_needless_sample(grant: Grant, path: Path | None) -> bool:
+    """Return whether both ends skip the checksums that ``grant`` asks for, because TCP has already checked every byte.
+
+    A comparison of all blocks is never skipped. It also finds a page that changes in memory before or after its transfer.
+    """
+    return path is Path.TCP and grant.checksum_every > 1
+
+
+def without_checksums(ticket: Ticket) -> Ticket:
+    """Return a copy of ``ticket`` for a sender that computes no checksums, as from GPU memory or for a sample over TCP.
+
+    The receiver knows from the connection's handshake that none will come.
+    """
+    return replace(ticket, grant=replace(ticket.grant, checksum_every=0))
 
 
 def checked_blocks(target: Layout, grant: Grant) -> range:

@@ -90,6 +90,7 @@ else:
     Doorbell = _chosen.Doorbell
     Endpoint = _chosen.Endpoint
     Link = _chosen.Link
+    checksums = _chosen.checksums
     copy = _chosen.copy
     create_doorbell = _chosen.create_doorbell
     create_ring = _chosen.create_ring
@@ -108,7 +109,3 @@ else:
     open_strided_window = getattr(_chosen, "open_strided_window", None)
     receive_now = getattr(_chosen, "receive_now", None)
     send_now = getattr(_chosen, "send_now", None)
-    if hasattr(_chosen, "checksums"):
-        checksums = _chosen.checksums
-    else:  # The native core was built without xxhash.h, so checksums use the Python implementation.
-        from kvferry.transfer.native.fallback import checksums

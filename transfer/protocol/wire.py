@@ -1,7 +1,7 @@
 """Encode and decode the handshake and control frames of a data connection. Pure (no I/O).
 
 A connection is one stream of a link from an initiator to a sidecar. Each frame has a 12-byte header (magic, type, body length)
-and a body. Integers are little-endian. The handshake is::
+and a body, which ends with an 8-byte digest of the type and the rest of the body. Integers are little-endian. The handshake is::
 
     initiator                               target
     HELLO    identity, link ID          →
@@ -22,9 +22,7 @@ sent as payloads of native control messages (*notes*)::
 Bodies are JSON, except for the grant and epoch prefix and the checksum frames. Every body has a size limit.
 
 The last two digits of the magic are the protocol version, and a mismatch is rejected with an error that names both versions.
-Within a version, a body may gain fields that older readers ignore, and the handshake may advertise a new frame type, as HELLO
-does for CHECKSUMS and WELCOME for CHECKSUMS_AT. Any change that the peer must understand, such as to layout fields, fingerprint
-fields or native frames, needs a new version.
+Any change that the peer must understand, such as to layout fields, fingerprint fields or native frames, needs a new version.
 """
 
 from __future__ import annotations
@@ -37,7 +35,18 @@ from dataclasses import asdict, dataclass
 from enum import IntEnum
 from typing import Any, TypeVar
 
-from kvferry.errors import KvferryError, ProtocolError, VersionMismatchError, Where, error_class, read_reason, read_stage
+import xxhash
+
+from kvferry.errors import (
+    ChecksumMismatchError,
+    KvferryError,
+    ProtocolError,
+    VersionMismatchError,
+    Where,
+    error_class,
+    read_reason,
+    read_stage,
+)
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums
@@ -76,9 +85,10 @@ MAX_REGIONS = 64
 Their file descriptors and the three of the shared-memory ring must fit in one Unix socket message (SCM_MAX_FD is 253).
 """
 
-_MAGIC = b"KVFY02"
+_MAGIC = b"KVFY03"
 _HEADER = struct.Struct("<6sHI")
 HEAD_BYTES = _HEADER.size
+_DIGEST_BYTES = 8
 # The prefix of every control frame: the ID and generation number (epoch) of the write permission (grant) that it is about.
 _SCOPE = struct.Struct("<QI")
 _BLOCK = struct.Struct("<Q")
@@ -182,7 +192,7 @@ class Hello:
         stream: The index of this connection within the link.
         regions: The initiator's registered memory regions, indexed by region ID.
         queue: The queue pair to connect to, for ``Path.RDMA``.
-        checksums: Whether the initiator can send checksums of the KV. Older versions cannot.
+        checksums: Whether the initiator can send checksums of the KV. It cannot for KV in GPU memory.
         target: The name of the pool to connect to, because several pools can share one TCP port. Older versions send none.
         survey: If set, the connection only tests RDMA connectivity between these pairs of addresses, and ``queue`` is absent. An
             empty list just asks for the peer's RDMA addresses.
@@ -209,7 +219,6 @@ class Welcome:
         regions: The target's memory regions, indexed by region ID. With ``Path.SHM``, the file descriptors of readable regions
             are attached.
         rail: The target's queue pair and memory keys, for ``Path.RDMA``.
-        checksums_at: Whether the target understands the message type CHECKSUMS_AT. Older versions do not.
         addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs. It is None from older versions,
             which do not support connectivity tests.
         survey: HELLO can request a connectivity test for a list of pairs of local and remote RDMA addresses. For each pair, this
@@ -220,7 +229,6 @@ class Welcome:
     identity: Identity
     regions: tuple[RegionInfo, ...]
     rail: RailInfo | None = None
-    checksums_at: bool = False
     addresses: tuple[PortAddress, ...] | None = None
     survey: tuple[TrialTarget | str, ...] = ()
     port_problem: str = ""
@@ -339,11 +347,11 @@ def _encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first
 def _add_header(kind: _FrameType, body: bytes) -> bytes:
     if len(body) > _MAX_BODY[kind]:
         raise ProtocolError(f"{kind.name} frame of {len(body)} bytes is too large", why=f"the limit is {_MAX_BODY[kind]} bytes")
-    return _HEADER.pack(_MAGIC, kind, len(body)) + body
+    return _HEADER.pack(_MAGIC, kind, len(body) + _DIGEST_BYTES) + body + xxhash.xxh3_64_digest(body, seed=kind)
 
 
 PATH_TEST = _add_header(_FrameType.HELLO, bytes(_MAX_JSON_BYTES))[: 16 << 10]
-"""Fills more than a jumbo frame, to test a network path. Releases up to 0.6 take it for a handshake that was cut short."""
+"""Fills more than a jumbo frame, to test a network path."""
 
 
 def decode_head(head: bytes | bytearray | memoryview) -> tuple[int, int]:
@@ -364,17 +372,25 @@ def decode_head(head: bytes | bytearray | memoryview) -> tuple[int, int]:
         raise ProtocolError(f"invalid frame magic {magic!r}", why=f"expected {_MAGIC!r}")
     if number not in _MAX_BODY:
         raise ProtocolError(f"received a frame of unknown type {number}")
-    if length > _MAX_BODY[number]:
+    if length > _MAX_BODY[number] + _DIGEST_BYTES:
         kind = _FrameType(number)
         raise ProtocolError(f"{kind.name} frame of {length} bytes is too large", why=f"the limit is {_MAX_BODY[kind]} bytes")
     return number, length
 
 
 def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
-    """Parse the body of a frame with type ``number``. Raises ProtocolError if it is malformed."""
+    """Parse the body of a frame with type ``number``.
+
+    Raises:
+        ChecksumMismatchError: The frame was damaged in transit.
+        ProtocolError: The frame is malformed.
+    """
     kind = _FRAME_TYPES.get(number) or _FrameType(number)
+    content = bytes(body[:-_DIGEST_BYTES])
+    if xxhash.xxh3_64_digest(content, seed=kind) != body[-_DIGEST_BYTES:]:
+        raise ChecksumMismatchError(f"a {kind.name} frame was damaged in transit")
     try:
-        return _READERS[kind](bytes(body))
+        return _READERS[kind](content)
     except (ValueError, KeyError, TypeError, struct.error, RecursionError) as error:
         raise ProtocolError(f"malformed {kind.name} frame", why=f"{type(error).__name__}: {error}"[:_MAX_TEXT]) from None
 
@@ -395,8 +411,8 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             if frame.is_extra:
                 request["extra"] = True
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
-        case Welcome(identity, regions, rail, checksums_at):
-            response: dict[str, Any] = {"regions": _region_fields(regions), "checksums_at": checksums_at}
+        case Welcome(identity, regions, rail):
+            response: dict[str, Any] = {"regions": _region_fields(regions)}
             if rail is not None:
                 response["rail"] = asdict(rail)
             if frame.addresses is not None:
@@ -462,7 +478,6 @@ def _read_welcome(body: bytes) -> Welcome:
         _read_identity(fields),
         _read_regions(fields["regions"]),
         rail,
-        checked.flag(fields.get("checksums_at", False)),
         _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address) if "addresses" in fields else None,
         _read_list(fields.get("survey", []), MAX_TRIALS, _read_trial_target),
         _read_cause(fields.get("port_problem", "")),

@@ -346,9 +346,7 @@ class InboundHandshake:
             rail = self._serve(frame, fds)
             self._is_served = True
             addresses = self._regions.adapters.list_addresses() if rail else None
-            welcome = encode(
-                Welcome(self._identity, self._regions.told(self._path), rail, checksums_at=True, addresses=addresses)
-            )
+            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail, addresses=addresses))
         finally:
             close_all(fds)
         # WELCOME can still be sent here although the native endpoint already serves the socket. The endpoint only writes replies,

@@ -50,8 +50,8 @@ class ChecksumSender:
         shared = self._shared
         grant = ticket.grant
         for first in range(0, len(checksums), MAX_CHECKSUMS):
-            # On a link with several connections, checksum messages can be reordered or repeated. If the receiver supports it,
-            # each message therefore carries the index of the first block that it covers.
+            # On a link with several connections, checksum messages can be reordered or repeated. Each message therefore
+            # carries the index of the first block that it covers.
             is_placed = getattr(shared.carrier, "needs_placed_checksums", False)
             block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
             message = encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)

@@ -53,11 +53,11 @@ class ReconnectingLink(NativeLink):
     (:meth:`lacks_one`).
 
     Attributes:
-        needs_placed_checksums: Whether each message with KV checksums must give the index of the first block that it covers. Set
-            it if the peer supports that, because messages can be repeated or reordered after a stream fails.
+        needs_placed_checksums: Whether each message with KV checksums must give the index of the first block that it covers. It
+            must, because messages can be repeated or reordered after a stream fails.
     """
 
-    needs_placed_checksums = False
+    needs_placed_checksums = True
 
     def __init__(
         self,

@@ -91,9 +91,8 @@ class TcpTransport(NativeTransport):
         def open_stream(hello: Hello, source: str, timeout: float) -> None:
             nonlocal is_remote
             with dial(resolved.pop(source, endpoint), target, Path.TCP, timeout, source) as sock:
-                welcome, unexpected_fds = greet(sock, hello, [], target, timeout)
+                _, unexpected_fds = greet(sock, hello, [], target, timeout)
                 close_all(unexpected_fds)
-                link.needs_placed_checksums = welcome.checksums_at
                 resolved[source] = reached(endpoint, sock)
                 is_remote = not is_same_host(sock)
                 native_link.add_stream(sock.fileno())

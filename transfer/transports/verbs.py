@@ -229,7 +229,6 @@ class _Dialer:
         with self._record_failure(address.key, None):
             welcome, stray = greet(sock, hello, [], self.target, timeout)
         close_all(stray)
-        self.link.needs_placed_checksums = welcome.checksums_at
         self._last_reached = reached(self.endpoint, sock)
         if (rail := welcome.rail) is None:
             raise ProtocolError("the peer's handshake response has no queue pair")

@@ -7,7 +7,6 @@
 #include "common/copying.hpp"
 #include "common/hash_workers.hpp"
 
-#if KVFERRY_XXHASH
 #define XXH_INLINE_ALL
 #if defined(__x86_64__) && !defined(__clang__)
 #include <immintrin.h>
@@ -20,7 +19,6 @@
 #else
 #define KVFERRY_CAN_COPY_AND_HASH true
 #include <xxhash.h>
-#endif
 #endif
 
 namespace kvferry::bindings {
@@ -61,7 +59,6 @@ void copy(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Wo
     for (auto& other : others) other.join();
 }
 
-#if KVFERRY_XXHASH
 void require_groups(uint64_t size, const Words& offsets, const Words& lengths, const Words& ends) {
     require(offsets.size() == lengths.size() && contains(size, offsets, lengths),
             "each extent needs an offset and a length within the buffer");
@@ -203,20 +200,17 @@ std::vector<uint64_t> copy_and_hash(Bytes dst, ReadableBytes src, Words dst_offs
     finish_steps();
     return digests;
 }
-#endif
 
 }  // namespace
 
 void bind_buffers(nb::module_& m) {
     m.def("copy", &copy, "dst"_a.noconvert(), "src"_a.noconvert(), "dst_offsets"_a, "src_offsets"_a, "lengths"_a,
           "threads"_a = 1);
-#if KVFERRY_XXHASH
     m.def("checksums", &checksums, "memory"_a.noconvert(), "offsets"_a, "lengths"_a, "ends"_a);
     if (KVFERRY_CAN_COPY_AND_HASH)
         m.def("copy_and_hash", &copy_and_hash, "dst"_a.noconvert(), "src"_a.noconvert(), "dst_offsets"_a, "src_offsets"_a,
               "lengths"_a, "ends"_a);
     bind_hasher(m);
-#endif
 }
 
 }  // namespace kvferry::bindings

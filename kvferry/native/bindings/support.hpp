@@ -36,7 +36,7 @@ struct ReleasedGil {
 
 // The Python Status members and Event class, cached so that the core returns the same types as the fallback.
 struct PythonTypes {
-    std::array<nb::object, 13> statuses;
+    std::array<nb::object, kNumStatuses> statuses;
     nb::object event;
 };
 inline PythonTypes* python_types = nullptr;

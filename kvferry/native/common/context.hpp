@@ -13,7 +13,7 @@
 
 namespace kvferry {
 
-// Counts rejected peer requests by status.
+// Counts rejected peer requests, and frames that arrived damaged, by status.
 class RejectionCounts {
 public:
     void add(Status status) { counts_[static_cast<size_t>(status)].fetch_add(1, std::memory_order_relaxed); }

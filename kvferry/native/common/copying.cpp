@@ -8,10 +8,8 @@
 #include <immintrin.h>
 #endif
 
-#if KVFERRY_XXHASH
 #define XXH_INLINE_ALL
 #include <xxhash.h>
-#endif
 
 namespace kvferry {
 
@@ -121,7 +119,6 @@ void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_
 #endif
 }
 
-#if KVFERRY_XXHASH
 void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, const uint64_t* ends, size_t count,
                       uint64_t* digests) {
     XXH3_state_t state;
@@ -193,6 +190,5 @@ std::vector<uint64_t> Hasher::get_digests() const {
     for (const Digest& digest : digests_) values.push_back(XXH3_64bits_digest(&digest.state));
     return values;
 }
-#endif
 
 }  // namespace kvferry

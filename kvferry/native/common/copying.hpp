@@ -18,7 +18,6 @@ constexpr size_t kSingleCopyBytes = 8192;
 // Copies all extents. The stores are ordered before any later release operation by the calling thread.
 void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_t count, size_t stream_bytes = kStreamBytes);
 
-#if KVFERRY_XXHASH
 // Computes `count` XXH3-64 digests. Digest i covers the concatenation of extents [ends[i - 1], ends[i]).
 void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, const uint64_t* ends, size_t count,
                       uint64_t* digests);
@@ -47,6 +46,5 @@ private:
     uint64_t limit_ = 0;
     std::atomic<uint64_t> num_remaining_{0};
 };
-#endif
 
 }  // namespace kvferry

@@ -1,13 +1,17 @@
 // The wire format after the handshake. The initiator sends commands and the target sends replies, all little-endian.
 //
 // TCP: a WRITE is a Command, `count` RemoteExtents and `nbytes` of payload, and its reply is an ACK. A READ is a
-// Command and `count` RemoteExtents. Its reply is DATA with the payload, or an empty DATA with an error status.
+// Command and `count` RemoteExtents. Its reply is DATA with the payload, or a DATA without one and with an error status.
+//
+// Every byte on a socket is checked (see digest.hpp). A Command or Reply holds its own `check`. A table of extents, a
+// payload and the body of a control message are each followed by their 64-bit digest. A damaged payload fails its batch
+// with the status `damaged`. Any other damage closes the connection, whose slices are then retransmitted.
 //
 // Shared memory: a ring entry is a Command, whose first field holds the entry size, followed by `count` Extents.
 //
 // RDMA: the NICs move the payload. A WRITE ends by writing its Command into a slot of the target's mailbox, with the
-// slot index as immediate data. Its flags let the target sleep through the middle of a batch. Earlier releases send
-// no flags and ignore them. The handshake socket carries the control messages:
+// slot index as immediate data. Its flags let the target sleep through the middle of a batch.
+// The handshake socket carries the control messages:
 //   SCOPE command  requests the rkeys of a window (op, window, epoch, region). `count` may raise the limit of kMaxKeys.
 //   SCOPE reply    carries a status and the writable RemoteRanges.
 //   LANDED reply   replaces the SCOPE reply if batch `op` had fully arrived before an earlier connection failed.
@@ -62,7 +66,7 @@ struct Command {
     uint32_t region;
     Tag tag;
     uint32_t count;
-    uint32_t reserved;
+    uint32_t check;  // Only on a socket.
     uint64_t nbytes;
 };
 static_assert(sizeof(Command) == 72);
@@ -85,7 +89,7 @@ struct Reply {
     uint16_t zero;
     uint64_t op;
     uint32_t slice;
-    uint32_t reserved;
+    uint32_t check;
     uint64_t nbytes;
 };
 static_assert(sizeof(Reply) == 32);

@@ -1,7 +1,6 @@
 // Hashes pages on the process's worker threads while Python goes on. Nothing is reported: the caller later finishes the
 // hasher itself, which costs nothing if the workers were faster, and so a checksum never needs a wake-up of Python.
 #pragma once
-#if KVFERRY_XXHASH
 #include <atomic>
 #include <memory>
 #include <mutex>
@@ -77,4 +76,3 @@ private:
 };
 
 }  // namespace kvferry
-#endif

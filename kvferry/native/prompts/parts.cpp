@@ -2,10 +2,8 @@
 
 #include <algorithm>
 
-#if KVFERRY_XXHASH
 #define XXH_INLINE_ALL
 #include <xxhash.h>
-#endif
 
 namespace kvferry::misses {
 namespace {
@@ -80,13 +78,7 @@ std::vector<json::Span> find_billing_headers(Text system) {
 
 }  // namespace
 
-uint64_t hash_text(Text text, uint64_t seed) {
-#if KVFERRY_XXHASH
-    return XXH3_64bits_withSeed(text.data(), text.size(), seed);
-#else
-    return combine(seed, std::hash<Text>()(text));
-#endif
-}
+uint64_t hash_text(Text text, uint64_t seed) { return XXH3_64bits_withSeed(text.data(), text.size(), seed); }
 
 Prompt::Prompt(const Fields& fields, uint64_t seed) : seed(seed) {
     Text content = fields.content;

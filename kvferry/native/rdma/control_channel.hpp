@@ -3,6 +3,7 @@
 #include <cstring>
 #include <string>
 
+#include "common/digest.hpp"
 #include "common/frames.hpp"
 #include "common/system.hpp"
 
@@ -12,13 +13,17 @@ class ControlChannel {
 public:
     explicit ControlChannel(int sock) : sock_(sock) {}
 
-    // Buffers `head` followed by `head.nbytes` bytes of `body`. Returns false, buffering nothing, if the buffer is
-    // full.
+    // Buffers `head` followed by `head.nbytes` bytes of `body`, with their checks. Returns false, buffering
+    // nothing, if the buffer is full.
     template <typename Head>
     bool enqueue(const Head& head, const void* body = nullptr) {
         if (out_.size() > kMaxBufferedBytes) return false;
-        out_.append(reinterpret_cast<const char*>(&head), sizeof head);
-        if (head.nbytes) out_.append(static_cast<const char*>(body), head.nbytes);
+        Head sealed = seal(head);
+        out_.append(reinterpret_cast<const char*>(&sealed), sizeof sealed);
+        if (!head.nbytes) return true;
+        uint64_t digest = compute_digest(body, head.nbytes);
+        out_.append(static_cast<const char*>(body), head.nbytes);
+        out_.append(reinterpret_cast<const char*>(&digest), sizeof digest);
         return true;
     }
     bool has_unsent() const { return !out_.empty(); }
@@ -44,15 +49,21 @@ public:
             if (in_.size() > kMaxBufferedBytes) return true;  // Read the rest after these messages are parsed.
         }
     }
-    enum class ParseResult { message, incomplete, malformed };
+    enum class ParseResult { message, incomplete, malformed, damaged };
     template <typename Head>
     ParseResult parse(Head& head, std::string& body) {
         if (in_.size() < sizeof head) return ParseResult::incomplete;
         memcpy(&head, in_.data(), sizeof head);
+        if (!is_sealed(head)) return ParseResult::damaged;
         if (head.nbytes > kMaxNoteBytes) return ParseResult::malformed;
-        if (in_.size() < sizeof head + head.nbytes) return ParseResult::incomplete;
+        uint64_t digest = 0;
+        size_t body_end = sizeof head + head.nbytes;
+        size_t end = head.nbytes ? body_end + sizeof digest : body_end;
+        if (in_.size() < end) return ParseResult::incomplete;
         body.assign(in_, sizeof head, head.nbytes);
-        in_.erase(0, sizeof head + head.nbytes);
+        memcpy(&digest, in_.data() + body_end, end - body_end);
+        if (head.nbytes && !digests_match(compute_digest(body.data(), body.size()), digest)) return ParseResult::damaged;
+        in_.erase(0, end);
         return ParseResult::message;
     }
 

@@ -410,8 +410,11 @@ bool VerbsLink::poll_control(Rail& rail) {
         auto parsed = rail.control.parse(reply, body);
         if (parsed == ControlChannel::ParseResult::incomplete) break;
         any = true;
-        if (parsed == ControlChannel::ParseResult::malformed || reply.magic != kMagic || !is_status(reply.status) ||
-            !handle_reply(rail, reply, body)) {
+        if (parsed == ControlChannel::ParseResult::damaged) {
+            context_->refused.add(Status::damaged);
+            fail(rail);
+        } else if (parsed == ControlChannel::ParseResult::malformed || reply.magic != kMagic || !is_status(reply.status) ||
+                   !handle_reply(rail, reply, body)) {
             malformed_ = true;
             fail(rail);
         }

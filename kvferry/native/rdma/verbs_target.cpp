@@ -192,7 +192,10 @@ bool VerbsTarget::poll_control(Rail& rail) {
         auto parsed = rail.control.parse(command, body);
         if (parsed == ControlChannel::ParseResult::incomplete) break;
         any = true;
-        if (parsed == ControlChannel::ParseResult::malformed || command.magic_or_size != kMagic)
+        if (parsed == ControlChannel::ParseResult::damaged) {
+            link->context->refused.add(Status::damaged);
+            rail.end(Status::peer_lost, "a control message was damaged in transit");
+        } else if (parsed == ControlChannel::ParseResult::malformed || command.magic_or_size != kMagic)
             rail.end(Status::malformed, "the initiator sent an invalid frame header");
         else if (command.kind == Kind::bye) rail.end(Status::ok, "the initiator closed the link gracefully");
         else if (command.kind == Kind::scope) {

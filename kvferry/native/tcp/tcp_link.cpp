@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <cstring>
 
-#include "tcp/iovecs.hpp"
-
 namespace kvferry {
 
 namespace {
@@ -245,6 +243,7 @@ void TcpLink::remove_stream(const std::shared_ptr<Stream>& stream) {
             Command bye{};
             bye.magic_or_size = kMagic;
             bye.kind = Kind::bye;
+            bye = seal(bye);
             [[maybe_unused]] ssize_t done = ::send(s.sock.get(), &bye, sizeof bye, MSG_DONTWAIT | MSG_NOSIGNAL);
         }
         shutdown(s.sock.get(), broken ? SHUT_RDWR : SHUT_WR);

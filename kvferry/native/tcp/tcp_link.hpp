@@ -4,14 +4,13 @@
 // polling threads, which avoids a thread wake-up between a command and its reply. For the same reason, a stream's task
 // leaves the ACK of a lone write to the poller.
 #pragma once
-#include <sys/uio.h>
-
 #include <deque>
 #include <memory>
 #include <mutex>
 #include <vector>
 
 #include "common/link.hpp"
+#include "tcp/checked_io.hpp"
 
 namespace kvferry {
 
@@ -78,9 +77,9 @@ private:
         Job job;
         Command command{};
         std::vector<RemoteExtent> remote;
+        uint64_t remote_digest = 0;
         std::string note;
-        std::vector<iovec> iov;
-        size_t at = 0;
+        OutgoingFrame frame;
         bool started = false;
         std::deque<Job> unacked;
         uint64_t unacked_bytes = 0;
@@ -93,11 +92,8 @@ private:
         bool in_payload = false;
         Reply reply{};
         std::shared_ptr<Batch> batch;
-        std::vector<iovec> into;
-        size_t into_at = 0;
-        uint64_t discard = 0;
+        IncomingBody payload;
         int low_watermark = 1;
-        std::vector<uint8_t> scratch;
     };
     enum class Step { moved, idle, blocked, broken, malformed };
 

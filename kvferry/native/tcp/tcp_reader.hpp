@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "common/system.hpp"
-#include "tcp/iovecs.hpp"
+#include "tcp/checked_io.hpp"
 
 namespace kvferry {
 
@@ -35,21 +35,12 @@ public:
         return Result::done;
     }
 
-    // Fills the non-empty buffers from `iov[first]` on, and consumes them as it goes.
-    Result fill(std::vector<iovec>& iov, size_t& first) {
-        while (first < iov.size() && begin_ < end_) {
-            size_t n = std::min(iov[first].iov_len, end_ - begin_);
-            memcpy(iov[first].iov_base, buffer_.get() + begin_, n);
-            begin_ += n;
-            advance(iov, first, n);
-        }
-        msghdr message{};
-        while (first < iov.size()) {
-            message.msg_iov = iov.data() + first;
-            message.msg_iovlen = std::min(kMaxIovecs, iov.size() - first);
-            ssize_t got = recvmsg(sock_, &message, MSG_DONTWAIT);
+    // Receives the rest of `body`.
+    Result fill(IncomingBody& body) {
+        begin_ += body.take(buffer_.get() + begin_, end_ - begin_);
+        while (body.num_left()) {
+            ssize_t got = body.receive(sock_);
             if (got <= 0) return classify(got);
-            advance(iov, first, static_cast<size_t>(got));
             num_received_ += static_cast<size_t>(got);
         }
         return Result::done;

@@ -2,7 +2,6 @@
 #include <algorithm>
 #include <cstring>
 
-#include "tcp/iovecs.hpp"
 #include "tcp/tcp_link.hpp"
 
 namespace kvferry {
@@ -33,6 +32,10 @@ TcpLink::Step TcpLink::receive(Stream& s) {
         }
         memcpy(&s.reply, s.buffer + s.from, sizeof s.reply);
         s.from += sizeof s.reply;
+        if (!is_sealed(s.reply)) {
+            context_->refused.add(Status::damaged);
+            return Step::broken;
+        }
         if (!begin_reply(s)) return Step::malformed;
         any = true;
     }
@@ -56,66 +59,39 @@ bool TcpLink::begin_reply(Stream& s) {
     if (!read || status != Status::ok) return (!read || a.nbytes == 0) && finish_reply(s, status);
     if (a.nbytes != job.slice_info().nbytes) return false;
     s.in_payload = true;
-    s.into.clear();
-    s.into_at = 0;
-    s.discard = 0;
     s.batch = batches_.pin(a.op, a.slice, a.nbytes);
     if (!s.batch) {
-        s.discard = a.nbytes;
+        s.payload.skip(a.nbytes);
         return true;
     }
     const Extent* extents = job.extents();
-    for (uint32_t i = 0; i < job.slice_info().count; ++i)
-        s.into.push_back({s.batch->local->base + extents[i].dst, extents[i].length});
+    s.payload.clear();
+    for (uint32_t i = 0; i < job.slice_info().count; ++i) s.payload.add(s.batch->local->base + extents[i].dst, extents[i].length);
+    s.payload.end();
     return true;
 }
 
 TcpLink::Step TcpLink::receive_payload(Stream& s) {
     if (s.batch && s.batch->aborted) {
-        for (size_t i = s.into_at; i < s.into.size(); ++i) s.discard += s.into[i].iov_len;
+        s.payload.divert();
         batches_.unpin(s.batch, now());
         s.batch.reset();
         notify();
     }
-    if (!s.batch) {
-        if (!s.discard) {
-            s.in_payload = false;
-            return finish_reply(s, Status::cancelled) ? Step::moved : Step::malformed;
-        }
-        s.scratch.resize(64 << 10);
-        s.into.assign(1, {s.scratch.data(), std::min<uint64_t>(s.discard, s.scratch.size())});
-        s.into_at = 0;
+    uint64_t num_left = s.payload.num_left();
+    s.from += s.payload.take(s.buffer + s.from, s.to - s.from);
+    if (s.payload.num_left()) {
+        ssize_t got = s.payload.receive(s.sock.get());
+        if (got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR)) return Step::broken;
     }
-    size_t got = 0;
-    while (s.from < s.to && s.into_at < s.into.size()) {
-        size_t n = std::min(s.into[s.into_at].iov_len, s.to - s.from);
-        memcpy(s.into[s.into_at].iov_base, s.buffer + s.from, n);
-        s.from += n;
-        got += n;
-        advance(s.into, s.into_at, n);
-    }
-    if (s.into_at < s.into.size()) {
-        msghdr message{};
-        message.msg_iov = s.into.data() + s.into_at;
-        message.msg_iovlen = std::min(kMaxIovecs, s.into.size() - s.into_at);
-        ssize_t more = recvmsg(s.sock.get(), &message, MSG_DONTWAIT);
-        if (more == 0) return Step::broken;
-        if (more < 0) {
-            if (errno != EAGAIN && errno != EINTR) return Step::broken;
-            more = 0;
-        }
-        got += static_cast<size_t>(more);
-        advance(s.into, s.into_at, static_cast<size_t>(more));
-    }
-    if (!s.batch) {
-        s.discard -= got;
-        return got || !s.discard ? Step::moved : Step::idle;
-    }
-    if (s.into_at < s.into.size()) return got ? Step::moved : Step::idle;
+    if (s.payload.num_left()) return s.payload.num_left() < num_left ? Step::moved : Step::idle;
     s.in_payload = false;
+    if (!s.batch) return finish_reply(s, Status::cancelled) ? Step::moved : Step::malformed;
+    Status status = s.payload.is_intact() ? Status::ok : Status::damaged;
+    if (status != Status::ok) context_->refused.add(status);
     auto batch = std::move(s.batch);
     s.batch.reset();
-    bool known = finish_reply(s, Status::ok);
+    bool known = finish_reply(s, status);
     batches_.unpin(batch, now());
     if (batches_.has_completions()) notify();
     return known ? Step::moved : Step::malformed;
@@ -138,8 +114,6 @@ bool TcpLink::finish_reply(Stream& s, Status status) {
     return true;
 }
 
-uint64_t TcpLink::payload_left(const Stream& s) {
-    return !s.in_payload ? 0 : s.batch ? count_wake_bytes(s.into, s.into_at) : s.discard;
-}
+uint64_t TcpLink::payload_left(const Stream& s) { return s.in_payload ? s.payload.num_left() : 0; }
 
 }  // namespace kvferry

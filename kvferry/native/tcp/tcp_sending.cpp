@@ -1,5 +1,4 @@
 // The send path of a TcpLink stream: slices and notes.
-#include "tcp/iovecs.hpp"
 #include "tcp/tcp_link.hpp"
 
 namespace kvferry {
@@ -14,8 +13,11 @@ bool TcpLink::next_frame(Stream& s) {
             s.command.magic_or_size = kMagic;
             s.command.kind = Kind::note;
             s.command.nbytes = s.note.size();
-            s.iov.assign(1, {&s.command, sizeof s.command});
-            if (!s.note.empty()) s.iov.push_back({s.note.data(), s.note.size()});
+            s.command = seal(s.command);
+            s.frame.clear();
+            s.frame.add_header(&s.command, sizeof s.command);
+            s.frame.add_to_body(s.note.data(), s.note.size());
+            s.frame.end_body();
             s.is_slice = false;
             return true;
         }
@@ -30,16 +32,19 @@ void TcpLink::build_frame(Stream& s, const Job& job) {
     const Batch& batch = *job.batch;
     const Slice& slice = job.slice_info();
     bool read = batch.request.read;
-    s.command = job.command();
+    s.command = seal(job.command());
     const Extent* extents = job.extents();
     s.remote.resize(slice.count);
-    s.iov.clear();
-    s.iov.push_back({&s.command, sizeof s.command});
-    s.iov.push_back({s.remote.data(), slice.count * sizeof(RemoteExtent)});
-    for (uint32_t i = 0; i < slice.count; ++i) {
-        s.remote[i] = {read ? extents[i].src : extents[i].dst, extents[i].length};
-        if (!read) s.iov.push_back({batch.local->base + extents[i].src, extents[i].length});
-    }
+    for (uint32_t i = 0; i < slice.count; ++i) s.remote[i] = {read ? extents[i].src : extents[i].dst, extents[i].length};
+    size_t table_bytes = slice.count * sizeof(RemoteExtent);
+    s.remote_digest = compute_digest(s.remote.data(), table_bytes);
+    s.frame.clear();
+    s.frame.add_header(&s.command, sizeof s.command);
+    s.frame.add_header(s.remote.data(), table_bytes);
+    s.frame.add_header(&s.remote_digest, sizeof s.remote_digest);
+    if (read) return;
+    for (uint32_t i = 0; i < slice.count; ++i) s.frame.add_to_body(batch.local->base + extents[i].src, extents[i].length);
+    s.frame.end_body();
 }
 
 // Sends until the socket is full or nothing is queued. The caller holds the stream's mutex.
@@ -50,7 +55,6 @@ TcpLink::Step TcpLink::send(Stream& s) {
             if (ended_ || !next_frame(s)) return any ? Step::moved : Step::idle;
             s.sending = true;
             s.started = false;
-            s.at = 0;
             if (s.unacked.empty()) s.busy_since = now();
         }
         bool write = s.is_slice && !s.job.batch->request.read;
@@ -61,18 +65,13 @@ TcpLink::Step TcpLink::send(Stream& s) {
             s.job = {};
             continue;
         }
-        msghdr message{};
-        message.msg_iov = s.iov.data() + s.at;
-        message.msg_iovlen = std::min(kMaxIovecs, s.iov.size() - s.at);
-        ssize_t sent = sendmsg(s.sock.get(), &message, MSG_DONTWAIT | MSG_NOSIGNAL);
-        if (sent < 0) {
+        if (s.frame.send(s.sock.get()) < 0) {
             if (errno == EINTR) continue;
             return errno == EAGAIN ? Step::blocked : Step::broken;
         }
         any = true;
         s.started = true;
-        advance(s.iov, s.at, static_cast<size_t>(sent));
-        if (s.at < s.iov.size()) continue;
+        if (!s.frame.is_done()) continue;
         s.sending = false;
         if (!s.is_slice) continue;
         s.unacked_bytes += s.job.slice_info().nbytes;

@@ -12,7 +12,6 @@ constexpr double kFrameSeconds = 10;
 constexpr int kTargetPollsPerYield = 4;
 // Slices up to this size do not justify migrating the thread to a free CPU.
 constexpr uint64_t kSmallSliceBytes = 64 << 10;
-constexpr uint64_t kScratchBytes = 256 << 10;
 constexpr double kClaimRetrySeconds = 1e-3;
 
 }  // namespace
@@ -35,21 +34,19 @@ struct TcpTarget::TcpStream final : Stream {
         else if (phase == Phase::payload) reason = "the connection failed in the middle of a frame";
         return Io::failed;
     }
-    // Starts a phase that transfers the buffers which the caller then adds to `iov`.
-    void begin(Phase next) {
+    // Starts a phase that receives a body into one buffer.
+    void begin_body(Phase next, void* data, size_t nbytes) {
         phase = next;
-        iov.clear();
-        first = 0;
+        body.clear();
+        body.add(data, nbytes);
+        body.end();
     }
     void begin_reply(ReplyKind kind, Status result, uint64_t nbytes) {
-        begin(Phase::reply);
-        reply = {kMagic, kind, static_cast<uint8_t>(result), 0, command.op, command.slice, 0, nbytes};
-        iov.push_back({&reply, sizeof reply});
+        phase = Phase::reply;
+        reply = seal(Reply{kMagic, kind, static_cast<uint8_t>(result), 0, command.op, command.slice, 0, nbytes});
+        out.clear();
+        out.add_header(&reply, sizeof reply);
         deadline = INFINITY;
-    }
-    void add_extents(const RegionRef& region) {
-        for (const auto& e : remote)
-            if (e.length) iov.push_back({region->base + e.offset, e.length});
     }
     bool is_between_frames() const { return phase == Phase::command && !in.has_buffered(); }
     bool is_large() const { return command.nbytes > kSmallSliceBytes; }
@@ -66,9 +63,9 @@ struct TcpTarget::TcpStream final : Stream {
     Command command{};
     std::vector<RemoteExtent> remote;
     std::vector<Extent> extents;
-    std::vector<iovec> iov;
-    size_t first = 0;
-    std::string body;  // A note, or the place where a refused payload is discarded.
+    IncomingBody body;
+    OutgoingFrame out;
+    std::string note;
     Admission admission;
     bool is_duplicate = false;
     TargetLink::Finished finished{};
@@ -111,7 +108,7 @@ Next TcpTarget::wait(TcpStream& s, Waiter& waiter) {
     s.worker.mark_idle();
     waiter.wake_at(s.phase == Phase::claim ? now() + kClaimRetrySeconds : s.deadline);
     if (s.phase == Phase::claim) return Next::wait;
-    set_low_watermark(s.sock.get(), s.low_watermark, s.phase == Phase::payload ? count_wake_bytes(s.iov, s.first) : 1);
+    set_low_watermark(s.sock.get(), s.low_watermark, s.phase == Phase::payload ? s.body.num_left() : 1);
     waiter.watch(s.sock.get(), s.phase == Phase::reply ? POLLOUT : POLLIN);
     return Next::wait;
 }
@@ -133,33 +130,41 @@ TcpTarget::Io TcpTarget::serve_frame(TcpStream& s) {
     return io;
 }
 
+// Closes the stream as if its connection had failed, so that the initiator reconnects and sends the frame again.
+TcpTarget::Io TcpTarget::drop_damaged(TcpStream& s, const char* what) {
+    link->context->refused.add(Status::damaged);
+    return s.fail(Status::peer_lost, std::string(what) + " was damaged in transit");
+}
+
 TcpTarget::Io TcpTarget::read_command(TcpStream& s) {
     Command& command = s.command;
     if (Io io = s.check(s.in.read_exact(&command, sizeof command)); io != Io::done) return io;
+    if (!is_sealed(command)) return drop_damaged(s, "a frame header");
     uint64_t max_bytes = command.kind == Kind::note ? uint64_t{kMaxNoteBytes} : kMaxSliceBytes;
     if (command.magic_or_size != kMagic || command.count > kSliceExtents || command.nbytes > max_bytes)
         return s.fail(Status::malformed, "the initiator sent an invalid frame header");
     if (command.kind == Kind::bye) return s.fail(Status::ok, "the initiator closed the link gracefully");
     if (command.kind != Kind::note) {
-        s.phase = Phase::extents;
         s.remote.resize(command.count);
+        s.begin_body(Phase::extents, s.remote.data(), s.remote.size() * sizeof(RemoteExtent));
         return Io::done;
     }
-    s.begin(Phase::note);
-    s.body.assign(command.nbytes, '\0');
-    if (command.nbytes) s.iov.push_back({s.body.data(), s.body.size()});
+    s.note.assign(command.nbytes, '\0');
+    s.begin_body(Phase::note, s.note.data(), s.note.size());
     return Io::done;
 }
 
 TcpTarget::Io TcpTarget::read_note(TcpStream& s) {
-    if (Io io = s.check(s.in.fill(s.iov, s.first)); io != Io::done) return io;
+    if (Io io = s.check(s.in.fill(s.body)); io != Io::done) return io;
+    if (!s.body.is_intact()) return drop_damaged(s, "a control message");
     s.phase = Phase::command;
-    if (link->note(std::exchange(s.body, {}))) return Io::done;
+    if (link->note(std::exchange(s.note, {}))) return Io::done;
     return s.fail(Status::malformed, "the initiator exceeded the limit on queued control messages");
 }
 
 TcpTarget::Io TcpTarget::read_extents(TcpStream& s) {
-    if (Io io = s.check(s.in.read_exact(s.remote.data(), s.remote.size() * sizeof(RemoteExtent))); io != Io::done) return io;
+    if (Io io = s.check(s.in.fill(s.body)); io != Io::done) return io;
+    if (!s.body.is_intact()) return drop_damaged(s, "a table of extents");
     bool is_valid = s.command.kind == Kind::write || s.command.kind == Kind::read;
     uint64_t total = 0;
     for (const auto& e : s.remote) {
@@ -180,27 +185,31 @@ TcpTarget::Io TcpTarget::begin_write(TcpStream& s) {
     auto state = link->look_up(s.command, s.admission.status);
     if (state == TargetLink::SliceState::malformed)
         return s.fail(Status::malformed, "the initiator sent a slice that is inconsistent with its batch");
-    s.begin(Phase::payload);
+    s.phase = Phase::payload;
     s.is_duplicate = state == TargetLink::SliceState::duplicate;
     if (!s.is_duplicate) {
         s.extents.resize(s.remote.size());
         for (size_t i = 0; i < s.remote.size(); ++i) s.extents[i] = {0, s.remote[i].offset, s.remote[i].length};
         s.admission = admit(*link, s.command, s.extents.data(), s.extents.size());
     }
-    if (s.admission.window) {
-        s.add_extents(s.admission.region);
-        set_window(s, s.admission.window);
+    if (!s.admission.window) {
+        s.body.skip(s.command.nbytes);
         return Io::done;
     }
-    s.body.resize(std::min(s.command.nbytes, kScratchBytes));
-    for (uint64_t left = s.command.nbytes; left; left -= s.iov.back().iov_len)
-        s.iov.push_back({s.body.data(), std::min(left, kScratchBytes)});
+    s.body.clear();
+    for (const auto& e : s.remote) s.body.add(s.admission.region->base + e.offset, e.length);
+    s.body.end();
+    set_window(s, s.admission.window);
     return Io::done;
 }
 
 TcpTarget::Io TcpTarget::read_payload(TcpStream& s) {
-    if (Io io = s.check(s.in.fill(s.iov, s.first)); io != Io::done) return io;
+    if (Io io = s.check(s.in.fill(s.body)); io != Io::done) return io;
     Status status = s.admission.status;
+    if (s.admission.window && !s.body.is_intact()) {
+        status = Status::damaged;
+        link->context->refused.add(status);
+    }
     if (!s.is_duplicate) s.finished = link->finish(s.command, status);
     if (s.finished.arrived) link->record_arrival(s.command, s.finished.nbytes);
     end_write(s);
@@ -211,7 +220,6 @@ TcpTarget::Io TcpTarget::read_payload(TcpStream& s) {
 void TcpTarget::end_write(TcpStream& s) {
     if (s.admission.window) link->context->windows.end_write(s.admission.window);
     s.admission = {};
-    std::string().swap(s.body);
     release_claim(s);
 }
 
@@ -224,19 +232,16 @@ void TcpTarget::begin_read(TcpStream& s) {
         if (status == Status::ok && !region->contains(e.offset, e.length)) status = Status::out_of_range;
     s.begin_reply(ReplyKind::data, status, status == Status::ok ? s.command.nbytes : 0);
     if (status != Status::ok) return link->context->refused.add(status);
-    s.add_extents(region);
+    for (const auto& e : s.remote) s.out.add_to_body(region->base + e.offset, e.length);
+    s.out.end_body();
     s.source = std::move(region);
 }
 
 TcpTarget::Io TcpTarget::send_reply(TcpStream& s) {
-    msghdr message{};
     Io io = Io::done;
-    while (io == Io::done && s.first < s.iov.size()) {
-        message.msg_iov = s.iov.data() + s.first;
-        message.msg_iovlen = std::min(kMaxIovecs, s.iov.size() - s.first);
-        ssize_t sent = sendmsg(s.sock.get(), &message, MSG_DONTWAIT | MSG_NOSIGNAL);
-        if (sent >= 0) advance(s.iov, s.first, static_cast<size_t>(sent));
-        else if (errno == EAGAIN || errno == EINTR) io = Io::blocked;
+    while (io == Io::done && !s.out.is_done()) {
+        if (s.out.send(s.sock.get()) >= 0) continue;
+        if (errno == EAGAIN || errno == EINTR) io = Io::blocked;
         else io = s.fail(Status::peer_lost, "the connection failed in the middle of a frame");
     }
     if (std::exchange(s.finished.arrived, false)) s.notifier.arrived(s.finished.nbytes);  // The initiator came first.

@@ -25,6 +25,7 @@ private:
     Io begin_write(TcpStream& stream);
     Io read_payload(TcpStream& stream);
     Io send_reply(TcpStream& stream);
+    Io drop_damaged(TcpStream& stream, const char* what);
     void begin_read(TcpStream& stream);
     void end_write(TcpStream& stream);
 

@@ -579,7 +579,7 @@ class Store:
     def vouched(
         self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
     ) -> None:
-        """Record the checksums that the sender computed for an incoming transfer. None means that it does not support them."""
+        """Record the checksums that the sender computed for an incoming transfer. None means that it computes none."""
         with self._lock:
             done = self._ledger.apply(self._grants.vouched(grant, epoch, checksums, writer, self._clock.now(), source))
         self._notify(done)

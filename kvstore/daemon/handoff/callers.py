@@ -76,7 +76,7 @@ class Callers:
             count_refusal(error.reason if isinstance(error, KvferryError) else Refusal.INCOMPLETE)
             sock.close()
         else:
-            self._callers.add(_Caller(sock, cipher, self._submit, self._serve_pull, self._callers.discard))
+            self._callers.add(_Caller(sock, cipher, self._submit, self._serve_pull, self._callers.discard, count_refusal))
         finally:
             del self._handshakes[sock]
 
@@ -99,21 +99,30 @@ class _Caller:
     """The hand-off channel from one peer sidecar. Closing it cancels that peer's requests and unfinished hand-offs."""
 
     def __init__(
-        self, sock: socket.socket, cipher: Cipher | None, submit: Submit, serve_pull: ServePull, forget: Callable[[_Caller], None]
+        self,
+        sock: socket.socket,
+        cipher: Cipher | None,
+        submit: Submit,
+        serve_pull: ServePull,
+        forget: Callable[[_Caller], None],
+        count_refusal: Callable[[Reason | Refusal], None],
     ) -> None:
         self._submit = submit
         self._forget = forget
+        self._count_refusal = count_refusal
         # Maps the ID of each call in flight to its request and the function that cancels it, once it has started.
         self._calls: dict[int, tuple[Request, list[Callable[[], object]]]] = {}
         self._unfinished = Unfinished[list[Callable[[], object]]]()
         self._lock = threading.Lock()
-        self._channel = Channel(sock, _FromPeer, self._receive, self.close, cipher)
+        self._channel = Channel(sock, _FromPeer, self._receive, self.close, cipher, is_remote=True)
         self._pulls = ServedPulls(serve_pull, self._channel.send)
         self._channel.send([Ping()])
         Watchdog(self._channel)
 
     def close(self) -> None:
         self._channel.close()
+        if self._channel.damage is not None:
+            self._count_refusal(self._channel.damage.reason)
         self._forget(self)
         self._pulls.close()
         for number in list(self._calls):

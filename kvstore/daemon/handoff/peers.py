@@ -31,6 +31,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.handoff import encode_pool, submit_released
 from kvferry.transfer.exchange.channel import Channel, Watchdog, encode_frames
 from kvferry.transfer.exchange.messages import Action, Answer, Call, Cancel, Ping, Reply, Request
+from kvferry.transfer.exchange.records import seal_record
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_server
 from kvferry.transfer.protocol.sockets import parse_host_port, receive_into, set_options
@@ -266,8 +267,8 @@ class Peers:
             return False
         peer.is_released = False
         peer.serves_pulls = SERVES_PULLS in located.partition("@")[0]
-        lose = partial(self._lose, peer, "the connection was closed, or the peer has frozen")
-        peer.channel = Channel(sock, Answer | PullAnswer | Ping, partial(self._receive, peer), lose, cipher)
+        lose = partial(self._lose_channel, peer)
+        peer.channel = Channel(sock, Answer | PullAnswer | Ping, partial(self._receive, peer), lose, cipher, is_remote=True)
         self._stalls.watch(data_address, sock, peer)
         peer.watchdog = Watchdog(peer.channel, partial(self._is_needed, peer))
         peer.end_attempt()
@@ -291,6 +292,10 @@ class Peers:
             peer.outbox = []
             peer.is_released = True
             peer.used_at = self._loop.time()
+
+    def _lose_channel(self, peer: _Peer) -> None:
+        damage = peer.channel.damage if peer.channel else None
+        self._lose(peer, damage or "the connection was closed, or the peer has frozen")
 
     def _lose(self, peer: _Peer, cause: KvferryError | str) -> None:
         if self._peers.get(peer.address) is peer:
@@ -341,7 +346,8 @@ def _open_socket(located: str) -> tuple[socket.socket, Cipher | None]:
                 sock, credentials.get(), roles, lambda name: require(name == target), _CONNECT_SECONDS, keeps_tls=True
             )
         else:
-            welcome = bytearray(len(expected := encode_frames([Ping()])))
+            expected = seal_record(encode_frames([Ping()]))
+            welcome = bytearray(len(expected))
             receive_into(sock, [memoryview(welcome)], _CONNECT_SECONDS)
             require(welcome == expected)
         stack.pop_all()

@@ -16,12 +16,13 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, PagesReady, Ticket
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.kvstore.daemon.transfers.outgoing import Deferred, log_handoff, without_checksums
+from kvferry.kvstore.daemon.transfers.outgoing import Deferred, log_handoff
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.exchange.driver import OnPushed, Run
 from kvferry.transfer.exchange.messages import Reply, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Record, StartPush
+from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transport import TrafficClass

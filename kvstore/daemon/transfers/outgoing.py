@@ -28,13 +28,14 @@ from kvferry.kvstore.daemon.threads import in_setup_thread
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.node import Holding
 from kvferry.transfer.engine import Engine
+from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.plan import Blocks
 from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import BlockId, NodeAddress, OwnerId, Path, RequestId
 
-__all__ = ["OutgoingTransfers", "SendObserver", "log_handoff", "without_checksums"]
+__all__ = ["OutgoingTransfers", "SendObserver", "log_handoff"]
 
 log = logging.getLogger(__name__)
 
@@ -466,12 +467,3 @@ class OutgoingTransfers:
             tracing.annotate(target=report.target, path=report.path.value, bytes=report.bytes, slowed_by=report.detail or None)
             tracing.annotate(transfer_seconds=report.transfer_seconds, tail_seconds=report.tail_seconds)
         write_log(report, error)
-
-
-def without_checksums(ticket: Ticket) -> Ticket:
-    """Return a copy of ``ticket``, the receiver's description of where to write, with checksums turned off.
-
-    This is for sends from GPU memory, of which the sidecar computes no checksums. The receiver knows from the connection's
-    handshake that none will come.
-    """
-    return replace(ticket, grant=replace(ticket.grant, checksum_every=0))

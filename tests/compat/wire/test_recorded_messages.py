@@ -7,14 +7,13 @@ name. 0.1.0-first is the oldest of all.
 from __future__ import annotations
 
 import json
-import struct
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from kvferry.transfer.protocol import wire
+from kvferry.errors import VersionMismatchError
 from tests.compat.wire.messages import Kind, has, kinds, plain, schema
+from tests.transfer.handshake_frames import MAGIC, build_frame, split_frame
 
 FOLDER = Path(__file__).parent / "recorded"
 RECORDS = sorted(FOLDER.glob("*.json"))
@@ -37,34 +36,21 @@ def test_current_version_has_recorded_messages(request: pytest.FixtureRequest) -
 def test_messages_recorded_from_earlier_releases_still_decode_to_the_same_values(path: Path) -> None:
     """All that they said is read, and what they could not say yet is as if nobody had said it."""
     for name, recorded in json.loads(path.read_text())["messages"].items():
-        now = plain(KINDS[name].read(bytes.fromhex(recorded["bytes"])))
-        assert has(now, recorded["value"]), name
+        data = bytes.fromhex(recorded["bytes"])
+        if name.isupper() and not data.startswith(MAGIC):  # A frame of another version of the data plane.
+            with pytest.raises(VersionMismatchError):
+                KINDS[name].read(data)
+        else:
+            assert has(plain(KINDS[name].read(data)), recorded["value"]), name
 
 
 @each_record
 def test_earlier_releases_can_read_current_messages(path: Path) -> None:
-    """No number, type or method of its has another meaning; and all that its greetings had, ours have."""
+    """No number, type or method of its has another meaning."""
     record = json.loads(path.read_text())
     now = schema()
     for name, said in record["schema"].items():
         assert said.items() <= now[name].items(), name
-    for name, recorded in record["messages"].items():
-        if name.isupper():
-            theirs = _frame(bytes.fromhex(recorded["bytes"]))
-            ours = _frame(KINDS[name].example)
-            assert _includes(ours, theirs), name
-
-
-def _frame(data: bytes) -> dict[str, Any]:
-    """Magic and type, what is packed, and the JSON after it where there is some."""
-    scope, brace, fields = data[wire.HEAD_BYTES :].partition(b"{")
-    return {"head": data[: wire.HEAD_BYTES - 4], "scope": scope, "fields": json.loads(brace + fields) if brace else None}
-
-
-def _includes(ours: Any, theirs: Any) -> bool:
-    if isinstance(theirs, dict):
-        return isinstance(ours, dict) and all(name in ours and _includes(ours[name], theirs[name]) for name in theirs)
-    return bool(ours == theirs)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS.values() if kind.name != "CHECKSUMS"], ids=lambda kind: kind.name)
@@ -72,8 +58,6 @@ def test_fields_of_a_later_version_are_ignored(kind: Kind) -> None:
     if not kind.name.isupper():
         later = kind.example + LATER_FIELDS
     else:
-        head = kind.example[: wire.HEAD_BYTES]
-        body = kind.example[wire.HEAD_BYTES :]
-        body = body.removesuffix(b"}") + b', "new": [1, {"a": null}]}'
-        later = head[:-4] + struct.pack("<I", len(body)) + body
+        number, content = split_frame(kind.example)
+        later = build_frame(number, content.removesuffix(b"}") + b', "new": [1, {"a": null}]}')
     assert plain(kind.read(later)) == plain(kind.read(kind.example))

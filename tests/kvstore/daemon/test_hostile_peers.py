@@ -26,7 +26,7 @@ from kvferry.transfer.protocol.wire import HEAD_BYTES, Refuse, encode
 from kvferry.types import Epoch, GrantId, OwnerId, Path
 from tests.kvstore.daemon.refusals import Scene, all_is_counted, scene
 from tests.transfer.hand_made import WHOLE
-from tests.transfer.native.native_rig import NOTE, WRITE, command
+from tests.transfer.native.native_rig import NOTE, WRITE, command, with_digest
 
 SEEDS = range(1, 4)
 TOKENS = 8
@@ -90,21 +90,23 @@ def frames(world: Scene, grant: Grant) -> None:
     """Commands on a stream that contradict themselves, or stop half-way: each ends its link."""
     random = world.random
     stale = {"op": 1, "slices": 1, "window": grant.grant ^ 1 << 50, "epoch": grant.epoch, "count": 1}
-    extent = struct.pack("<QQ", random.randrange(1 << 15), 1000)
+    extent = with_digest(struct.pack("<QQ", random.randrange(1 << 15), 1000))
     cases: list[tuple[bytes, Reason | Refusal]] = [
-        (random.randbytes(random.randrange(72, 4000)), Reason.PROTOCOL),
+        (command(WRITE, first=random.getrandbits(16)), Reason.PROTOCOL),
+        (random.randbytes(random.randrange(72, 4000)), Refusal.INCOMPLETE),
         (command(random.randrange(7, 256), **stale, nbytes=1000) + extent, Reason.PROTOCOL),
         (command(WRITE, **stale, nbytes=random.randrange(1000)) + extent, Reason.PROTOCOL),
         (command(WRITE, **stale, nbytes=random.randrange(17 << 20, 1 << 64)), Reason.PROTOCOL),
         (command(WRITE, **{**stale, "count": random.randrange(1025, 1 << 32)}), Reason.PROTOCOL),
         (command(WRITE, **{**stale, "op": 0}, nbytes=1000) + extent + bytes(1000), Reason.PROTOCOL),
         (command(NOTE, nbytes=random.randrange(1 << 17, 1 << 64)), Reason.PROTOCOL),
-        (command(NOTE, nbytes=40) + random.randbytes(40), Reason.PROTOCOL),
+        (command(NOTE, nbytes=40) + with_digest(random.randbytes(40)), Reason.PROTOCOL),
         (random.randbytes(random.randrange(1, 72)), Refusal.INCOMPLETE),
         (command(NOTE, nbytes=40) + random.randbytes(30), Refusal.INCOMPLETE),
         (command(WRITE, **stale, nbytes=1000) + extent + bytes(random.randrange(1000)), Refusal.INCOMPLETE),
     ]
     world.wrong(Port.DATA, Reason.STALE_GRANT)  # the last one, before it broke off
+    world.wrong(Port.DATA, Reason.CHECKSUM_MISMATCH)  # the random bytes that are as long as a header
     for data, reason in cases:
         with world.peer(Path.TCP).greet() as peer:
             peer.sock.sendall(data)

@@ -23,11 +23,9 @@ from kvferry.transfer.regions import Regions
 from kvferry.types import Role
 from kvferry.workers.vllm.settings import settings_of
 from tests.kvstore.daemon.cluster import POOL_BYTES, call, cluster_in, hand_off, offer, wait_for_release
-from tests.support import released
 from tests.support.daemons import (
     FINGERPRINT,
     LAYOUT,
-    Daemon,
     eventually,
     workers_listed,
 )
@@ -205,20 +203,3 @@ async def test_bad_handshakes_do_not_block_the_shared_data_port(tmp_path):
 
 def test_sidecar_and_connector_have_the_same_default_socket_directory():
     assert parse(DaemonConfig, [], {}, prog="daemon").socket_dir == settings_of({}, ranks=8).socket_dir
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("path", ["tcp", "shm"])
-async def test_sidecars_of_an_earlier_and_the_current_release_hand_off_in_both_directions(path, tmp_path):
-    within = released.check_out(tmp_path / "released")
-    async with cluster_in(tmp_path) as cluster:
-        for rank in range(2):
-            daemon = Daemon(f"old-{rank}", tmp_path, cluster.target, f"--path={path}", within=within)
-            cluster.stack.push_async_callback(daemon.close)
-            await daemon.ready(cluster.directory)
-        await cluster.sidecar("new", path=PathPolicy.parse(path))
-        old = await cluster.engine("old-{rank}", 2)
-        new = await cluster.engine("new", 2)
-        assert all(agent.endpoint.is_direct for agent, _ in old)
-        await hand_off(old, new, "forward")
-        await hand_off(new, old, "back")

@@ -110,7 +110,7 @@ bool tcp_replies(Bytes input) {
     link->add_stream(std::move(node.own));
     REQUIRE(link->submit(node.request(1, true), {{0, kGrantOffset, 8}, {64, kGrantOffset + kGrantBytes - 8, 8}}) == Status::ok);
     REQUIRE(link->submit(node.request(2, false), {{kGrantOffset + 64, 0, 8}}) == Status::ok);
-    char commands[2 * sizeof(Command) + 3 * sizeof(RemoteExtent) + 8];
+    char commands[2 * sizeof(Command) + 3 * sizeof(RemoteExtent) + 8 + 3 * sizeof(uint64_t)];
     for (size_t left = sizeof commands; left;) left -= std::max<ssize_t>(0, recv(node.peer.get(), commands, left, 0));
     send(node.peer.get(), input.data(), input.size(), MSG_NOSIGNAL);
     shutdown(node.peer.get(), SHUT_WR);

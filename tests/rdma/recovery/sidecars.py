@@ -16,7 +16,7 @@ from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Path
 from tests.rdma.recovery.network import HOSTS
-from tests.support.daemons import ROOT, Daemon, directory_server, eventually
+from tests.support.daemons import Daemon, directory_server, eventually
 from tests.workers.handoff.direct.rdma_ranks import SECONDS, SOURCE, TARGET, Rank
 
 RULE_SECONDS = 30.0
@@ -143,14 +143,10 @@ class Sidecars(tuple):
 
 
 @contextlib.asynccontextmanager
-async def start_sidecars(folder, *, num_rails=1, released=(), path="allow=rdma,tcp"):
-    """Yield the two sidecars. The first uses pyverbs and the second the ctypes binding. Their logs are printed at the end.
-
-    ``released`` is a command prefix with which the second one imports an earlier release.
-    """
+async def start_sidecars(folder, *, num_rails=1, path="allow=rdma,tcp"):
+    """Yield the two sidecars. The first uses pyverbs and the second the ctypes binding. Their logs are printed at the end."""
     current = (sys.executable, "-m", "tests.rdma.recovery.daemon")
-    earlier = (*released, sys.executable, "-P", str(ROOT / "tests/rdma/recovery/daemon.py"))
-    commands = [(*current, "--pyverbs"), earlier if released else current]
+    commands = [(*current, "--pyverbs"), current]
     # A guest spends most of its time on the pages of queue pairs, so they are few and short. tests/sim/rails draws the defaults.
     flags = (f"--streams={num_rails}", "--rdma-queue-depth=2048")
     socket = folder / "directory.sock"

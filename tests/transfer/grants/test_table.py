@@ -319,16 +319,23 @@ def test_incoming_transfer_fails_if_its_checksums_arrive_after_its_deadline() ->
 @pytest.mark.parametrize("told", [(), (11,)])
 def test_receiver_stops_waiting_for_checksums_if_the_sender_does_not_support_them(told: tuple[int, ...]) -> None:
     it = verified()
+    gpu_writer = Where(Stage.HANDOFF, "p@1", Path.RDMA)
     if told:
         it.vouch(*told)
     for _ in range(2):
-        assert it.table.vouched(it.grant.grant, EPOCH, None, WRITER, 0.0) == ()
+        assert it.table.vouched(it.grant.grant, EPOCH, None, gpu_writer, 0.0) == ()
     it.arrive(WHOLE)
-    assert it.table.vouched(it.grant.grant, EPOCH, None, WRITER, 0.0) == ()
+    assert it.table.vouched(it.grant.grant, EPOCH, None, gpu_writer, 0.0) == ()
     it.quiet()
-    if told:
-        it.check(*told)
-    assert it.kinds == [OpenWindow, CloseWindow, *([CheckPages] if told else []), Completed]
+    assert it.kinds == [OpenWindow, CloseWindow, Completed]
+
+
+@pytest.mark.parametrize(("every", "state"), [(1, GrantState.GRANTED), (2, GrantState.COMPLETING)])
+def test_tcp_writer_owes_checksums_only_if_every_block_is_compared(every: int, state: GrantState) -> None:
+    it = Opened(grant_of(checksum_every=every))
+    it.table.vouched(it.grant.grant, EPOCH, None, WRITER, 0.0)
+    it.arrive(WHOLE)
+    assert it.state() is state
 
 
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])

@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pytest
+import xxhash
 
 from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 from tests.support import linux
@@ -82,10 +83,21 @@ def command(kind: int, **fields: Any) -> bytes:
     }
     f |= {"count": 0, "nbytes": 0}
     f |= fields
-    return COMMAND.pack(
+    head = COMMAND.pack(
         f["first"], kind, f["flags"], f["source"], f["op"], f["slice"], f["slices"], f["window"], f["epoch"], f["region"],
         f["tag"], f["count"], 0, f["nbytes"],
     )  # fmt: skip
+    return sealed(head)
+
+
+def sealed(head: bytes) -> bytes:
+    """Return a command or reply with its check, given one whose check is zero."""
+    return head[:-12] + struct.pack("<I", xxhash.xxh3_64_intdigest(head) & 0xFFFFFFFF) + head[-8:]
+
+
+def with_digest(body: bytes) -> bytes:
+    """Return a table of extents, a payload or a note as it is sent over TCP."""
+    return body + struct.pack("<Q", xxhash.xxh3_64_intdigest(body))
 
 
 def sealed_memory(size: int) -> tuple[int, Bytes]:
@@ -381,7 +393,8 @@ class RawInitiator:
         if self.path == "tcp":
             body = b"".join(struct.pack("<QQ", to, length) for _, to, length in extents)
             data = b"".join(self.memory[of : of + length].tobytes() for of, _, length in extents) if payload is None else payload
-            self.say(command(WRITE, **options) + body + data)
+            is_partial = len(data) < total
+            self.say(command(WRITE, **options) + with_digest(body) + (data if is_partial else with_digest(data)))
         else:
             body = b"".join(struct.pack("<QQQ", *extent) for extent in extents)
             size = COMMAND.size + len(body)

@@ -24,18 +24,6 @@ sys.modules["kvferry.native._core"] = None
 from kvferry.transfer import native
 print(native.DETAIL)
 """
-# The same where the core was built without a header, and so has no checksums.
-_WITHOUT_CHECKSUM = """
-import sys, types
-core = types.ModuleType("kvferry.native._core")
-for name in ("Doorbell", "Endpoint", "Link", "copy", "create_doorbell", "create_ring"):
-    setattr(core, name, object())
-sys.modules[core.__name__] = core
-from kvferry.transfer import native
-from kvferry.transfer.native import fallback
-assert native.copy is core.copy and native.checksums is fallback.checksums
-print(native.DETAIL)
-"""
 
 
 def imported(program: str, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -75,11 +63,6 @@ def test_transfer_report_says_that_the_pure_python_fallback_is_in_use_and_why() 
     assert done.stdout == "pure-Python fallback (KVFERRY_NATIVE=off), tcp\n", done
 
 
-def test_native_core_built_without_checksums_uses_those_of_the_python_fallback() -> None:
-    done = imported(_WITHOUT_CHECKSUM)
-    assert done.stdout == "native core\n", done
-
-
 @pytest.fixture
 def core() -> ModuleType:
     try:
@@ -114,8 +97,6 @@ def parameters(thing: Any) -> list[str]:
 
 @pytest.mark.parametrize("name", ["copy", "checksums", "create_ring", "create_doorbell"])
 def test_native_and_pure_python_functions_have_the_same_parameters(core: ModuleType, name: str) -> None:
-    if name == "checksums" and not hasattr(core, name):
-        pytest.skip("the core was built without xxhash.h")
     assert parameters(getattr(core, name)) == parameters(getattr(fallback, name))
 
 

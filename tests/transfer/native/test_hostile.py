@@ -35,9 +35,11 @@ from tests.transfer.native.native_rig import (
     Side,
     command,
     fill,
+    sealed,
     sealed_memory,
     tcp_sockets,
     until,
+    with_digest,
     words,
 )
 
@@ -126,7 +128,8 @@ def test_malformed_write_changes_no_memory_outside_the_range_that_the_peer_may_w
     fields = {"op": 1, "slices": 1, "window": 1, "epoch": EPOCH, "region": 0, "count": 1, "nbytes": 1000} | wrong
     kind = fields.pop("kind", WRITE)
     if raw.path == "tcp":
-        raw.say(command(kind, **fields) + struct.pack("<QQ", INSIDE[0], 1000) + bytes(8192))
+        table = struct.pack("<QQ", INSIDE[0], 1000) * min(fields["count"], 2)
+        raw.say(command(kind, **fields) + with_digest(table) + bytes(8192))
     else:
         raw.say(command(kind, first=COMMAND.size + 24, **fields) + struct.pack("<QQQ", 0, INSIDE[0], 1000))
     ended(side, raw)
@@ -178,7 +181,7 @@ def test_late_bytes_on_a_failed_stream_do_not_overwrite_the_retransmitted_data(s
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         assert side.wait(EventKind.ARRIVED, link=raw.served).nbytes == length
         with contextlib.suppress(ConnectionError):  # The target may have disconnected.
-            first.sendall(b"\1" * 500)
+            first.sendall(with_digest(b"\1" * length)[500:])
             first.settimeout(PATIENCE)
             first.recv(1)
     assert (side.memory[begin:][:length] == 0xEE).all()
@@ -204,7 +207,7 @@ def test_late_data_of_an_old_write_batch_does_not_complete_a_new_batch_with_the_
             assert raw.answer()[:3] == (ACK, Status.OUTSIDE_WINDOW, op)
         raw.write(1, [(0, begin + length, 1)], slices=2)
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
-        first.sendall(b"\1" * 500)
+        first.sendall(with_digest(b"\1" * length)[500:])
         first.settimeout(PATIENCE)
         with contextlib.suppress(ConnectionError):  # The target may have disconnected.
             first.recv(1)
@@ -234,7 +237,7 @@ def test_rest_of_a_partly_received_write_is_discarded_once_the_senders_write_acc
     until(lambda: bool(side.memory[begin] == 7), "the first bytes")
     side.close_window(1)
     side.memory[:] = 9
-    raw.say(bytes([7]) * (length // 2))
+    raw.say(with_digest(bytes([7]) * length)[length // 2 :])
     side.look(0.2)
     assert (side.memory == 9).all()
     assert not any(event.kind == EventKind.ARRIVED for event in side.seen)
@@ -249,10 +252,10 @@ def test_region_deregistered_during_a_payload_is_not_written_afterwards(side: Si
     raw.write(1, [(0, begin, length)], payload=bytes([7]) * (length // 2))
     until(lambda: bool(side.memory[begin] == 7), "the first bytes")
     if not side.endpoint.deregister(side.region, 2.0):
-        raw.say(bytes([7]) * (length // 2))
+        raw.say(with_digest(bytes([7]) * length)[length // 2 :])
         assert side.endpoint.deregister(side.region, 30.0) is True
     side.memory[:] = 9
-    raw.say(bytes([7]) * (length // 2))
+    raw.say(with_digest(bytes([7]) * length)[length // 2 :])
     side.look(0.2)
     assert (side.memory == 9).all()
 
@@ -261,7 +264,7 @@ def test_region_deregistered_during_a_payload_is_not_written_afterwards(side: Si
 class TestStreams:
     def test_command_with_a_wrong_magic_number_ends_the_link(self, side: Side, make_raw: MakeRaw) -> None:
         raw = make_raw()
-        raw.say(b"GET / HTTP/1.1\r\nHost: of another protocol, which is longer than a command\r\n\r\n")
+        raw.say(command(BYE, first=MAGIC + 1))
         ended(side, raw)
 
     def test_disconnect_in_the_middle_of_a_command_ends_the_link_as_peer_lost(self, side: Side, make_raw: MakeRaw) -> None:
@@ -277,7 +280,8 @@ class TestStreams:
         frames = b""
         for op, size in sizes.items():
             fields = {"slices": 1, "window": 1, "epoch": EPOCH, "region": side.region, "count": 1, "nbytes": size}
-            frames += command(WRITE, op=op, **fields) + struct.pack("<QQ", begin + (op - 1) * 100, size) + b"\xee" * size
+            table = struct.pack("<QQ", begin + (op - 1) * 100, size)
+            frames += command(WRITE, op=op, **fields) + with_digest(table) + with_digest(b"\xee" * size)
         raw.say(frames[:-1000])
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         raw.say(frames[-1000:])
@@ -290,7 +294,9 @@ class TestStreams:
         frames = io.BytesIO()
         for op, size in ((1, 100), (2, 5000)):
             fields = {"slices": 1, "window": 1, "epoch": EPOCH, "region": side.region, "count": 1, "nbytes": size}
-            frames.write(command(WRITE, op=op, **fields) + struct.pack("<QQ", INSIDE[0], size) + bytes(size))
+            frames.write(
+                command(WRITE, op=op, **fields) + with_digest(struct.pack("<QQ", INSIDE[0], size)) + with_digest(bytes(size))
+            )
         with ThreadPoolExecutor(1) as threads:  # One blocking call, so the arrival has to wake it.
             told = threads.submit(side.endpoint.events, PATIENCE)
             raw.say(frames.getvalue()[:-1000])
@@ -320,7 +326,7 @@ class TestStreams:
         honest = make_raw()
         raw.sock.setblocking(False)
         most = INSIDE[0]  # Excludes the range that the other peer writes concurrently.
-        one = command(READ, op=1, slices=1, region=side.region, count=1, nbytes=most) + struct.pack("<QQ", 0, most)
+        one = command(READ, op=1, slices=1, region=side.region, count=1, nbytes=most) + with_digest(struct.pack("<QQ", 0, most))
         sent = 0
         try:
             while sent < 256 << 20:
@@ -365,7 +371,7 @@ def _nonsense(rng: random.Random, region: int) -> bytes:
             count=rng.choice([len(extents), len(extents), rng.getrandbits(32)]),
             nbytes=rng.choice([total % (1 << 64), rng.getrandbits(64), 0]),
         )
-        said += b"".join(struct.pack("<QQ", *extent) for extent in extents)
+        said += with_digest(b"".join(struct.pack("<QQ", *extent) for extent in extents))
         said += rng.randbytes(min(total, rng.randrange(300)))
     return said
 
@@ -582,7 +588,7 @@ class TestTargets:
         before = pair.initiator.memory.copy()
         assert pair.submit(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
         sock.recv(1)
-        sock.sendall(ANSWER.pack(*reply) + bytes(8192))
+        sock.sendall(sealed(ANSWER.pack(*reply)) + bytes(8192))
         self.lost(pair, before)
 
     @pytest.mark.parametrize("nbytes", [0, 8191, 8193, 1 << 40])
@@ -593,7 +599,7 @@ class TestTargets:
         before = pair.initiator.memory.copy()
         assert pair.submit(Verb.READ, [0], [0], [8 << 10]) is Status.OK
         sock.recv(1)
-        sock.sendall(ANSWER.pack(MAGIC, DATA, 0, 0, 1, 0, 0, nbytes) + bytes(8200))
+        sock.sendall(sealed(ANSWER.pack(MAGIC, DATA, 0, 0, 1, 0, 0, nbytes)) + bytes(8200))
         self.lost(pair, before)
 
     @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from kvferry.native.status import Status
 from kvferry.transfer import native
 from kvferry.transfer.polling import start_polling
 from tests.transfer.hand_made import COMMAND, MAGIC
-from tests.transfer.native.native_rig import tcp_sockets
+from tests.transfer.native.native_rig import sealed, tcp_sockets, with_digest
 
 core = pytest.importorskip("kvferry.native._core")
 
@@ -40,12 +40,17 @@ class SlowPeer:
             is_stale = chance.random() < 0.3
             start = chance.randrange(2048)
             data = chance.randbytes(chance.randrange(1, 2048))
-            self.unsent += COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 1, 1, 1 + is_stale, 0, bytes(16), kind != NOTE, 0, len(data))
-            self.unsent += (b"" if kind == NOTE else struct.pack("<QQ", offset + start, len(data))) + data * (kind != READ)
+            head = COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 1, 1, 1 + is_stale, 0, bytes(16), kind != NOTE, 0, len(data))
+            self.unsent += sealed(head)
+            if kind != NOTE:
+                self.unsent += with_digest(struct.pack("<QQ", offset + start, len(data)))
+            if kind != READ:
+                self.unsent += with_digest(data)
             if kind == READ:
-                self.replies += REPLY.pack(MAGIC, 2, 0, 0, op, 0, 0, len(data)) + self.memory[start : start + len(data)]
+                self.replies += sealed(REPLY.pack(MAGIC, 2, 0, 0, op, 0, 0, len(data)))
+                self.replies += with_digest(self.memory[start : start + len(data)])
             elif kind == WRITE:
-                self.replies += REPLY.pack(MAGIC, 1, Status.STALE_WINDOW if is_stale else 0, 0, op, 0, 0, len(data))
+                self.replies += sealed(REPLY.pack(MAGIC, 1, Status.STALE_WINDOW if is_stale else 0, 0, op, 0, 0, len(data)))
                 if not is_stale:
                     self.memory[start : start + len(data)] = data
 

@@ -11,7 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.errors import KvferryError, ProtocolError, Reason, Stage, VersionMismatchError, Where, error_class
+from kvferry.errors import (
+    ChecksumMismatchError,
+    KvferryError,
+    ProtocolError,
+    Reason,
+    Stage,
+    VersionMismatchError,
+    Where,
+    error_class,
+)
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.protocol.wire import (
@@ -33,6 +42,7 @@ from kvferry.transfer.protocol.wire import (
 )
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
+from tests.transfer.handshake_frames import build_body, build_frame, split_frame
 from tests.transfer.layouts import any_layouts
 
 U24 = st.integers(0, 2**24 - 1)
@@ -91,6 +101,12 @@ def read(data: bytes) -> Frame:
     return decode(number, data[HEAD_BYTES:])
 
 
+def read_from_stream(data: bytes) -> Frame:
+    """Read as many bytes as the header announces, from a stream in which zeros follow ``data``."""
+    number, length = decode_head(data[:HEAD_BYTES])
+    return decode(number, data[HEAD_BYTES:].ljust(length, b"\0")[:length])
+
+
 def cut(text: str, limit: int) -> str:
     return text[:limit].encode(errors="replace").decode()
 
@@ -133,20 +149,20 @@ def test_random_bytes_are_not_a_valid_header(head: bytes) -> None:
 @given(st.integers(1, 5), st.binary(max_size=200))
 def test_random_bytes_decode_to_a_frame_or_raise_a_protocol_error(number: int, body: bytes) -> None:
     try:
-        decode(number, body)
+        decode(number, build_body(number, body))
     except ProtocolError:
         return
 
 
 @given(frames, st.data())
-def test_damaged_frames_decode_to_a_frame_or_raise_a_protocol_error(frame: Frame, data: st.DataObject) -> None:
-    body = bytearray(encode(frame)[HEAD_BYTES:])
-    number = decode_head(encode(frame)[:HEAD_BYTES])[0]
+def test_altered_frames_with_valid_digests_decode_to_a_frame_or_raise_a_protocol_error(frame: Frame, data: st.DataObject) -> None:
+    number, content = split_frame(encode(frame))
+    body = bytearray(content)
     for _ in range(data.draw(st.integers(1, 4))):
         body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))
     del body[data.draw(st.integers(0, len(body))) :]
     try:
-        decode(number, bytes(body))
+        decode(number, build_body(number, bytes(body)))
     except ProtocolError:
         return
 
@@ -160,8 +176,8 @@ def test_frame_header_that_declares_an_oversized_body_is_refused(number: int) ->
 
 def test_protocol_version_mismatch_is_named_in_the_error() -> None:
     head = bytearray(encode(FAIL)[:HEAD_BYTES])
-    head[5] += 1
-    with pytest.raises(VersionMismatchError, match=r"version 03 on the peer, 02 locally.*same version"):
+    head[5] -= 1
+    with pytest.raises(VersionMismatchError, match=r"version 02 on the peer, 03 locally.*same version"):
         decode_head(head)
 
 
@@ -226,24 +242,26 @@ QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").packed.hex(":", 2), 0,
 )
 def test_invalid_handshake_is_refused(change: dict[str, object]) -> None:
     data = encode(Hello(IDENTITY, Path.RDMA, "0" * 16, 0, (), QUEUE))
-    raw = json.loads(data[HEAD_BYTES:])
+    number, content = split_frame(data)
+    raw = json.loads(content)
     for name, value in change.items():
         raw[name] = {**raw[name], **value} if isinstance(value, dict) else value
     with pytest.raises(ProtocolError, match="HELLO"):
-        decode(decode_head(data[:HEAD_BYTES])[0], json.dumps(raw).encode())
+        read(build_frame(number, json.dumps(raw).encode()))
 
 
-def test_handshake_of_an_earlier_version_has_no_checksum_support() -> None:
+def test_every_flipped_bit_in_a_frame_is_detected() -> None:
     data = encode(Hello(IDENTITY, Path.TCP, "0" * 16, 0, ()))
-    raw = json.loads(data[HEAD_BYTES:])
-    assert raw.pop("checksums") is True
-    found = decode(decode_head(data[:HEAD_BYTES])[0], json.dumps(raw).encode())
-    assert found == Hello(IDENTITY, Path.TCP, "0" * 16, 0, (), checksums=False)
+    for bit in range(8 * len(data)):
+        damaged = bytearray(data)
+        damaged[bit // 8] ^= 1 << bit % 8
+        with pytest.raises(ChecksumMismatchError if bit >= 8 * HEAD_BYTES else KvferryError):
+            read_from_stream(bytes(damaged))
 
 
 def test_frame_with_too_deeply_nested_json_is_a_protocol_error() -> None:
     with pytest.raises(ProtocolError):
-        decode(1, b"[" * 60_000)
+        read(build_frame(1, b"[" * 60_000))
 
 
 def test_peer_identity_round_trips_through_the_welcome_frame() -> None:

@@ -36,6 +36,7 @@ from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, Refuse, W
 from kvferry.types import Epoch, GrantId, Path, Verify
 from tests.support import linux
 from tests.transfer.hand_made import WHOLE, Writer, eventually, landed, refused, works
+from tests.transfer.handshake_frames import MAGIC, build_frame
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, Target, address
 
 PATHS = pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
@@ -54,10 +55,10 @@ def target(tmp_path: FilePath) -> Iterator[Target]:
     [
         b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"KVFY99" + bytes(6),
-        b"KVFY02" + struct.pack("<HI", 99, 0),
-        b"KVFY02" + struct.pack("<HI", 1, 2**32 - 1),
-        b"KVFY02" + struct.pack("<HI", 1, 5) + b"[1,2]",
-        b"KVFY02" + struct.pack("<HI", 1, 60_000) + b"[" * 60_000,
+        MAGIC + struct.pack("<HI", 99, 0),
+        MAGIC + struct.pack("<HI", 1, 2**32 - 1),
+        build_frame(1, b"[1,2]"),
+        build_frame(1, b"[" * 60_000),
         encode(Fail(GrantId(1), Epoch(1), CancelledByCallerError("no"))),
     ],
     ids=["http", "version", "type", "length", "json", "nesting", "no hello"],

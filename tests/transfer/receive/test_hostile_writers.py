@@ -27,6 +27,7 @@ from kvferry.transfer.plan import extents
 from kvferry.transfer.protocol.wire import Fail, Identity, Refuse, encode
 from kvferry.types import Epoch, GrantId, Path
 from tests.transfer.hand_made import WHOLE, Writer, command, eventually, works
+from tests.transfer.native.native_rig import with_digest
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, Target, address
 
 PATHS = pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
@@ -171,7 +172,7 @@ def test_sender_disconnect_fails_only_the_transfers_that_it_had_begun_to_write(t
     untouched = target.gate.open(32)
     with Writer(target, Path.TCP).greet() as writer:
         head, nbytes = command(grant, WHOLE)
-        writer.sock.sendall(head + bytes(nbytes))
+        writer.sock.sendall(head + with_digest(bytes(nbytes)))
         target.gate.wait(lambda: bool(target.gate.arrivals))
         rest = command(grant, PagesReady(0, 3, 16, 16))[0] + b"\xee"
         writer.sock.sendall({"within a payload": rest, "within a head": rest[:50], "between writes": b""}[stop])
@@ -222,7 +223,7 @@ def test_sender_aborting_one_transfer_does_not_fail_its_other_transfers(target: 
     "data",
     [
         b"",
-        b"KVFY02",
+        b"KVFY03",
         bytes(40),
         encode(Fail(GrantId(1), Epoch(7), CancelledByCallerError("long"))) + b"x",
         encode(Fail(GrantId(1), Epoch(7), CancelledByCallerError("short")))[:-1],

@@ -14,6 +14,7 @@ import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.errors import (
+    ChecksumMismatchError,
     DeadlineExceededError,
     InternalError,
     KvferryError,
@@ -42,6 +43,7 @@ from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId
 from tests.support import linux
 from tests.transfer.ferry_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, Rig, Source, address, nothing_left
+from tests.transfer.native.native_rig import sealed
 
 TARGET = address("target")
 IDENTITY = Identity(TARGET, LAYOUT, FINGERPRINT)
@@ -163,10 +165,11 @@ MAGIC = 0x3142564B
 WRITE = 1
 ACK = 1
 DATA = 2
+DIGEST_BYTES = 8
 
 
 def reply(op: int, part: int = 0, status: int = 0, kind: int = ACK, magic: int = MAGIC, nbytes: int = 0) -> bytes:
-    return REPLY.pack(magic, kind, status, 0, op, part, 0, nbytes)
+    return sealed(REPLY.pack(magic, kind, status, 0, op, part, 0, nbytes))
 
 
 def read_write(sock: socket.socket) -> int:
@@ -175,7 +178,7 @@ def read_write(sock: socket.socket) -> int:
     receive_into(sock, [memoryview(head)], PATIENCE)
     magic, kind, _, _, op, _, slices, *_, count, _, nbytes = COMMAND.unpack(head)
     assert (magic, kind, slices) == (MAGIC, WRITE, 1)
-    discard(sock, 16 * count + nbytes, PATIENCE)
+    discard(sock, 16 * count + nbytes + 2 * DIGEST_BYTES, PATIENCE)
     return int(op)
 
 
@@ -256,15 +259,15 @@ def after_a_write(data: Callable[[int], bytes]) -> Play:
         (after_a_write(lambda op: reply(op, kind=DATA)), ProtocolError),
         (after_a_write(lambda op: reply(op, kind=77)), ProtocolError),
         (after_a_write(lambda op: reply(op, status=200)), ProtocolError),
-        (after_a_write(lambda op: encode(Welcome(IDENTITY, ())) * 2), ProtocolError),
-        (after_a_write(lambda op: b"nonsense" * 10), ProtocolError),
+        (after_a_write(lambda op: reply(op, magic=0)), ProtocolError),
+        (after_a_write(lambda op: reply(op, status=Status.DAMAGED)), ChecksumMismatchError),
         (after_a_write(lambda op: reply(op, status=Status.STALE_WINDOW)), StaleGrantError),
         (after_a_write(lambda op: reply(op, status=Status.OUTSIDE_WINDOW)), ProtocolError),
         (after_a_write(lambda op: reply(op, status=Status.SOURCE_LOST)), MemoryUnavailableError),
         (leave_after_a_write, PeerUnavailableError),
     ],
     ids=[
-        "another", "far", "no such part", "data", "no such kind", "no such status", "welcome", "nonsense",
+        "another", "far", "no such part", "data", "no such kind", "no such status", "magic", "damaged",
         "stale", "outside", "source lost", "closes",
     ],
 )  # fmt: skip

@@ -210,7 +210,7 @@ class Fabric:
         with self._receiver.accept(read_queue(asdict(hello.queue)), "p", "") as way:
             self._route = hello.queue.port, str(way.adapter.port)
             rail = RailInfo(self._describe(way.adapter.port, way.gid), (0, 0, 1), ())
-        return SimpleNamespace(rail=rail, regions=(), checksums_at=False, addresses=None), []
+        return SimpleNamespace(rail=rail, regions=(), addresses=None), []
 
     def _write(self, pair, seconds, *_):
         if not self.reach(*self._route):

@@ -50,7 +50,7 @@ async def fleet(tmp_path_factory):
             port = free_port()
             within = checkout if name == RELEASED else ()
             options = f"--role={name.partition('-')[0]}", f"--engine-url={port}", "--store-bytes=32MiB", "--path=tcp"
-            sidecar = Daemon(name, folder, redis.url, *options, pool_bytes=POOL_BYTES, within=within)
+            sidecar = Daemon(name, folder, redis.url, *options, pool_bytes=POOL_BYTES)
             stack.push_async_callback(sidecar.close)
             log = folder / f"{name}.serve.log"
             server = serving(model, log, minimal_config(sidecar), *flags, port=port, within=within, forks=not within)

@@ -1,4 +1,4 @@
-"""A vLLM with the released connector and daemon exchanges KV with one that runs this version."""
+"""A vLLM with the released connector exchanges KV with one that runs this version, if both have a current sidecar."""
 
 import contextlib
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not
 
 @pytest.mark.parametrize(("commit", "has_same_digest"), [*((each, True) for each in released.COMMITS), ("97bb76ba", False)])
 async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_ways(tmp_path, commit, has_same_digest):
-    """The first two releases run on vLLM 0.32 at most. With a release's own digest of the checkpoint, prompts are recomputed."""
+    """The first two releases run on vLLM 0.32 at most. With a release's own digest and sidecar, prompts are recomputed."""
     has_windows = commit != "0a052db"
     model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
     socket = tmp_path / "directory.sock"
@@ -30,7 +30,8 @@ async def test_instances_of_an_earlier_and_the_current_release_hand_off_both_way
         servers = []
         urls = []
         for name, within, configure, python in versions:
-            sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=POOL_BYTES, within=within)
+            sidecar_within = () if has_same_digest else within
+            sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=POOL_BYTES, within=sidecar_within)
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             log = tmp_path / f"{name}.serve.log"

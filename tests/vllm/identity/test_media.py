@@ -101,7 +101,7 @@ async def test_release_0_7_hands_off_images_in_both_directions(deployment, tmp_p
     model = tiny_blip2(tmp_path / "model")
     checkout = released.check_out(tmp_path / "released", "97bb76ba")
     released.backport_checkpoint_digest(tmp_path / "released")
-    sidecar = Daemon("released", deployment.folder, deployment.target, pool_bytes=POOL_BYTES, within=checkout)
+    sidecar = Daemon("released", deployment.folder, deployment.target, pool_bytes=POOL_BYTES)
     deployment.stack.push_async_callback(sidecar.close)
     log = deployment.folder / "released.serve.log"
     server = serving(model, log, minimal_config(sidecar), FLAGS, within=checkout, forks=False)

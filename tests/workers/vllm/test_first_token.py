@@ -25,16 +25,17 @@ def test_first_token_from_prefill_is_accepted_only_if_it_is_in_the_vocabulary():
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("commit", released.COMMITS)
-async def test_handoff_with_a_first_token_delivers_its_kv_through_a_sidecar_of_an_earlier_release(tmp_path, commit):
+async def test_handoff_with_a_first_token_delivers_its_kv_through_sidecars_of_an_earlier_release(tmp_path, commit):
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         ranks = []
-        for name, within in (("old", released.check_out(tmp_path / "released", commit)), ("new", ())):
+        within = released.check_out(tmp_path / "released", commit)
+        for name in ("one", "other"):
             sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=1 << 20, within=within)
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             ranks.append(await stack.enter_async_context(DeviceRank(sidecar)))
-        for name, (p, d) in (("from old", ranks), ("to old", ranks[::-1])):
+        for name, (p, d) in (("forward", ranks), ("back", ranks[::-1])):
             p.agent.send_first_tokens()
             p.prefill(name, SOURCE)
             d.load(name, TARGET, p, num_cached=1, early=True)

@@ -3,7 +3,8 @@
 Each request starts with a header, :class:`Command`, whose fields include ``count`` and ``nbytes``.
 
 Over TCP, a WRITE continues with ``count`` pairs of (target offset, length) and ``nbytes`` of payload, and its reply is an ACK. A
-READ continues with only the pairs. Its reply is DATA with the payload, or an empty DATA with an error status.
+READ continues with only the pairs. Its reply is DATA with the payload, or a DATA without one and with an error status. A header
+holds a check of its own bytes, and the pairs, a payload and a NOTE's data are each followed by their digest.
 
 Over shared memory, a request is an entry in a ring buffer. The header's first field holds the entry's size, and ``count`` triples
 of (initiator offset, target offset, length) follow the header.
@@ -14,13 +15,17 @@ On both transports, a control message (NOTE) is a header followed by ``nbytes`` 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+
+import xxhash
 
 from kvferry.native.status import Status
 
 __all__ = [
     "COMMAND_BYTES",
+    "DIGEST_BYTES",
     "EXTENT_BYTES",
     "MAGIC",
     "MAX_NOTE_BYTES",
@@ -34,12 +39,17 @@ __all__ = [
     "TAG_BYTES",
     "Answer",
     "Command",
+    "DamagedError",
     "Kind",
     "MalformedError",
+    "compute_digest",
     "decode_answer",
     "decode_command",
     "encode_answer",
     "encode_command",
+    "require_digest",
+    "require_seal",
+    "seal",
 ]
 
 MAGIC = 0x3142564B
@@ -58,11 +68,17 @@ _ANSWER = struct.Struct("<IBBHQIIQ")
 REPLY_BYTES = _ANSWER.size
 PAIR_BYTES = 16
 EXTENT_BYTES = 24
+DIGEST_BYTES = 8
+_CHECK = slice(-12, -8)  # Where both kinds of header hold their check.
 _STATUSES = frozenset(int(status) for status in Status)
 
 
 class MalformedError(Exception):
     """The peer violated the protocol, so its link must be closed."""
+
+
+class DamagedError(ConnectionError):
+    """A frame changed in transit, so its connection must be replaced."""
 
 
 class Kind(IntEnum):
@@ -106,6 +122,32 @@ class Answer:
     status: Status
     nbytes: int = 0
     data: bool = False
+
+
+def compute_digest(parts: Iterable[bytes | bytearray | memoryview]) -> bytes:
+    """Return the XXH3-64 of the concatenated ``parts``, as it follows them over TCP."""
+    running = xxhash.xxh3_64()
+    for part in parts:
+        running.update(part)
+    return running.intdigest().to_bytes(DIGEST_BYTES, "little")
+
+
+def require_digest(body: bytearray, digest: bytearray) -> None:
+    if compute_digest([body]) != digest:
+        raise DamagedError("the body of a frame was damaged in transit")
+
+
+def seal(head: bytes | memoryview) -> bytes:
+    """Return an encoded command or reply with its check, which is the low half of the digest that it has with a check of 0."""
+    sealed = bytearray(head)
+    sealed[_CHECK] = bytes(4)
+    sealed[_CHECK] = compute_digest([sealed])[:4]
+    return bytes(sealed)
+
+
+def require_seal(head: memoryview) -> None:
+    if seal(head) != head:
+        raise DamagedError("a frame header was damaged in transit")
 
 
 def encode_command(command: Command, first: int = MAGIC) -> bytes:

@@ -7,6 +7,8 @@ import math
 import select
 import socket
 from collections import deque
+from collections.abc import Generator
+from dataclasses import replace
 
 import numpy as np
 
@@ -14,13 +16,18 @@ from kvferry.native.status import Status, Verb
 from kvferry.transfer.native.fallback.batches import Batch, Job
 from kvferry.transfer.native.fallback.copying import Words
 from kvferry.transfer.native.fallback.frames import (
+    DIGEST_BYTES,
     REPLY_BYTES,
     Answer,
     Command,
+    DamagedError,
     Kind,
     MalformedError,
+    compute_digest,
     decode_answer,
     encode_command,
+    require_seal,
+    seal,
 )
 from kvferry.transfer.native.fallback.hub import Hub
 from kvferry.transfer.native.fallback.link import Link
@@ -75,6 +82,7 @@ class _Stream:
         head = memoryview(bytearray(REPLY_BYTES))
         while True:
             yield Fill([head])
+            require_seal(head)
             answer = decode_answer(bytes(head))
             job = self.in_flight.get((answer.op, answer.slice))
             if job is None:
@@ -82,20 +90,26 @@ class _Stream:
             if answer.data != (job.batch.verb is Verb.READ):
                 raise MalformedError("the reply type does not match its command")
             if answer.data:
-                yield from self._payload(answer, job)
+                answer = yield from self._payload(answer, job)
             self._link.answered(self, answer)
 
-    def _payload(self, answer: Answer, job: Job) -> Parser:
+    def _payload(self, answer: Answer, job: Job) -> Generator[Fill, None, Answer]:
+        """Receive the payload of a read, and return ``answer`` with the read's status."""
         if answer.nbytes != (job.batch.slice_bytes(job.slice) if answer.status is Status.OK else 0):
             raise MalformedError(f"a read reply has an unexpected size of {answer.nbytes} bytes")
-        if not answer.nbytes:
-            return
+        if answer.status is not Status.OK:
+            return answer
         # This read has been aborted and its destination may have been reused, so discard the data that the peer returns.
         if job.batch.complete:
-            yield Fill.nowhere(answer.nbytes)
-        else:
-            local, _, lengths = job.batch.extents(job.slice)
-            yield Fill(region_views(job.batch.local, local, lengths), owner=job.batch)
+            yield Fill.nowhere(answer.nbytes + DIGEST_BYTES)
+            return answer
+        local, _, lengths = job.batch.extents(job.slice)
+        digest = bytearray(DIGEST_BYTES)
+        fill = Fill([*region_views(job.batch.local, local, lengths), memoryview(digest)], owner=job.batch)
+        yield fill
+        if fill.diverted or compute_digest(region_views(job.batch.local, local, lengths)) == digest:
+            return answer
+        return replace(answer, status=Status.DAMAGED)
 
 
 class TcpLink(Link):
@@ -146,7 +160,8 @@ class TcpLink(Link):
         # One stream carries all control messages, to keep them in order.
         if self._notes and stream is next(iter(self._streams.values())):
             stream.note = data = self._notes.popleft()
-            return Outgoing([memoryview(encode_command(Command(Kind.NOTE, slices=0, nbytes=len(data))) + data)])
+            head = seal(encode_command(Command(Kind.NOTE, slices=0, nbytes=len(data))))
+            return Outgoing([memoryview(head + data + compute_digest([data]))])
         if self._unacked >= self._max_unacked:
             return None
         job = self._batches.take()
@@ -157,6 +172,8 @@ class TcpLink(Link):
         return _build_frame(job)
 
     def answered(self, stream: _Stream, answer: Answer) -> None:
+        if answer.data and answer.status is Status.DAMAGED:
+            self._hub.refused[Status.DAMAGED] += 1
         now = self._hub.now()
         stream.record_reply(answer, now)
         batch = self._batches.answer(answer.op, answer.slice, answer.status, now)
@@ -174,6 +191,9 @@ class TcpLink(Link):
             log.warning("the target violated the protocol: %s", error)
             self._end(Status.MALFORMED)
             return False
+        except DamagedError as error:
+            self._hub.refused[Status.DAMAGED] += 1
+            self._remove_stream(fd, error)
         except OSError as error:
             self._remove_stream(fd, error)
         self._pump()
@@ -227,7 +247,7 @@ class TcpLink(Link):
         self._hub.leave(self, self._streams)
         self._streams.clear()
         self._notes.clear()
-        bye = encode_command(Command(Kind.BYE, slices=0))
+        bye = seal(encode_command(Command(Kind.BYE, slices=0)))
         for stream in streams:
             try:
                 if not stream.writer.within_frame:
@@ -281,7 +301,9 @@ def _build_frame(job: Job) -> Outgoing:
         kind, batch.op, job.slice, batch.slices, batch.window, batch.epoch, batch.remote_region, batch.tag,
         len(lengths), int(lengths.sum()),
     )  # fmt: skip
-    head = memoryview(encode_command(command) + np.stack([remote, lengths], axis=1).tobytes())
+    table = np.stack([remote, lengths], axis=1).tobytes()
+    head = memoryview(seal(encode_command(command)) + table + compute_digest([table]))
     if kind is Kind.READ:
         return Outgoing([head])
-    return Outgoing([head, *region_views(batch.local, local, lengths)], batch)
+    payload = region_views(batch.local, local, lengths)
+    return Outgoing([head, *payload, memoryview(compute_digest(payload))], batch)

@@ -14,13 +14,19 @@ from kvferry.native.status import Status
 from kvferry.transfer.native.fallback.copying import Words, hold
 from kvferry.transfer.native.fallback.frames import (
     COMMAND_BYTES,
+    DIGEST_BYTES,
     PAIR_BYTES,
     Answer,
     Command,
+    DamagedError,
     Kind,
     MalformedError,
+    compute_digest,
     decode_command,
     encode_answer,
+    require_digest,
+    require_seal,
+    seal,
 )
 from kvferry.transfer.native.fallback.hub import Hub
 from kvferry.transfer.native.fallback.memory import Region, region_views
@@ -83,16 +89,15 @@ class _Stream:
         head = memoryview(bytearray(COMMAND_BYTES))
         while True:
             yield Fill([head])
+            require_seal(head)
             command = decode_command(bytes(head))
             if command.kind is Kind.BYE:
                 raise _ByeError
             if command.kind is Kind.NOTE:
-                data = bytearray(command.nbytes)
-                yield Fill([memoryview(data)])
+                data = yield from _receive_body(command.nbytes)
                 self._link.note(bytes(data))
                 continue
-            body = bytearray(PAIR_BYTES * command.count)
-            yield Fill([memoryview(body)])
+            body = yield from _receive_body(PAIR_BYTES * command.count)
             offsets, lengths = columns(body, command, 2)
             if command.kind is Kind.WRITE:
                 yield from self._write(command, offsets, lengths)
@@ -105,10 +110,10 @@ class _Stream:
         window = self._link.admit(command, offsets, lengths)
         if isinstance(window, Status):
             status = window
-            yield Fill.nowhere(command.nbytes)
+            yield Fill.nowhere(command.nbytes + DIGEST_BYTES)
         else:
             status = yield from self._receive_payload(command, offsets, lengths, window)
-        self._replies.append(lambda: Outgoing([memoryview(encode_answer(Answer(command.op, command.slice, status)))]))
+        self._replies.append(lambda: Outgoing([_encode_reply(Answer(command.op, command.slice, status))]))
 
     def _receive_payload(self, command: Command, offsets: Words, lengths: Words, window: Window) -> Generator[Fill, None, Status]:
         """Read the payload of a peer's WRITE command into the destination memory, and return the status to reply with.
@@ -118,11 +123,12 @@ class _Stream:
         """
         windows = self._link.hub.windows
         views = region_views(window.region, offsets, lengths)
+        digest = bytearray(DIGEST_BYTES)
 
         def wanted() -> bool:
             return windows.is_open(command.window, window) and self._link.known(command) is None
 
-        fill = Fill(views, wanted, owner=window.region)
+        fill = Fill([*views, memoryview(digest)], wanted, owner=window.region)
         yield fill
         known = self._link.known(command)
         if known is not None:
@@ -130,6 +136,10 @@ class _Stream:
         status = Status.OK
         if fill.diverted or not windows.is_open(command.window, window):
             status = Status.NOT_REGISTERED if window.region.closed else Status.STALE_WINDOW
+        # Hash the payload only now, because a failed connection may have written to the same bytes in the meantime.
+        elif compute_digest(views) != digest:
+            status = Status.DAMAGED
+        if status is not Status.OK:
             self._link.hub.refused[status] += 1
         self._link.finish(command, status)
         return status
@@ -147,10 +157,24 @@ class _Stream:
         elif not hold(region.size, offsets, lengths):
             status = Status.OUT_OF_RANGE
         else:
-            head = encode_answer(Answer(command.op, command.slice, Status.OK, command.nbytes, data=True))
-            return Outgoing([memoryview(head), *region_views(region, offsets, lengths)], region)
+            head = _encode_reply(Answer(command.op, command.slice, Status.OK, command.nbytes, data=True))
+            payload = region_views(region, offsets, lengths)
+            return Outgoing([head, *payload, memoryview(compute_digest(payload))], region)
         self._link.hub.refused[status] += 1
-        return Outgoing([memoryview(encode_answer(Answer(command.op, command.slice, status, data=True)))])
+        return Outgoing([_encode_reply(Answer(command.op, command.slice, status, data=True))])
+
+
+def _receive_body(nbytes: int) -> Generator[Fill, None, bytearray]:
+    """Receive ``nbytes`` and their digest. Raises DamagedError if they do not match."""
+    body = bytearray(nbytes)
+    digest = bytearray(DIGEST_BYTES)
+    yield Fill([memoryview(body), memoryview(digest)])
+    require_digest(body, digest)
+    return body
+
+
+def _encode_reply(answer: Answer) -> memoryview:
+    return memoryview(seal(encode_answer(answer)))
 
 
 class ServedTcp(ServedLink):
@@ -184,6 +208,9 @@ class ServedTcp(ServedLink):
             self.end(Status.OK, "the initiator closed the link gracefully")
         except MalformedError as error:
             self.end(Status.MALFORMED, str(error))
+        except DamagedError as error:
+            self.hub.refused[Status.DAMAGED] += 1
+            self._remove_stream(fd, str(error))
         except OSError as error:
             self._remove_stream(fd, str(error))
         return False

@@ -28,6 +28,7 @@ from kvferry.proto.codec.handoff import encode_pool
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, _get_decoder, encode_frames
 from kvferry.transfer.exchange.marks import Marks
+from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import StartTls, encode
 from kvferry.types import Role
@@ -63,11 +64,13 @@ INVALID_FRAMES = [
 
 
 class MockEnd:
-    """One end of a channel, which sends anything."""
+    """One end of a channel, which sends anything. Between sidecars (``is_remote``), frames travel in records."""
 
-    def __init__(self, reader, writer):
+    def __init__(self, reader, writer, *, is_remote=False):
         self._reader = reader
         self._writer = writer
+        self._records = RecordReader(1 << 30) if is_remote else None
+        self._received = b""
 
     async def __aenter__(self):
         return self
@@ -76,25 +79,35 @@ class MockEnd:
         self._writer.close()
 
     def send(self, *messages):
-        self._writer.write(b"".join(each if isinstance(each, bytes) else encode_frames([each]) for each in messages))
+        data = b"".join(each if isinstance(each, bytes) else encode_frames([each]) for each in messages)
+        self._writer.write(seal_record(data) if self._records else data)
+
+    async def _read(self, size):
+        while len(self._received) < size:
+            if not (data := await self._reader.read(1 << 16)):
+                raise ConnectionResetError
+            self._received += self._records.read(data) if self._records else data
+        data = self._received[:size]
+        self._received = self._received[size:]
+        return data
 
     async def receive(self):
         """Return the fields of the next message other than a ping, or None if the channel has ended."""
         try:
             while True:
-                [size] = struct.unpack("<I", await self._reader.readexactly(4))
-                if (fields := msgspec.msgpack.decode(await self._reader.readexactly(size))) != {"t": 5}:
+                [size] = struct.unpack("<I", await self._read(4))
+                if (fields := msgspec.msgpack.decode(await self._read(size))) != {"t": 5}:
                     return fields
                 self.send(m.Ping())
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except ConnectionError:
             return None
 
 
 async def connect_as_peer(node):
     target, _, address = (await call(node.control, api.LOCATE_CHANNEL, Empty())).partition("@")
-    peer = MockEnd(*await asyncio.open_connection(*parse_host_port(address)))
-    peer.send(encode(StartTls(target)))
-    return peer
+    reader, writer = await asyncio.open_connection(*parse_host_port(address))
+    writer.write(encode(StartTls(target)))
+    return MockEnd(reader, writer, is_remote=True)
 
 
 async def connect_as_rank(pool_dir, hello, fd):
@@ -300,7 +313,7 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
 
     async def accept(reader, writer):
         await reader.readexactly(len(encode(StartTls("mock"))))
-        accepted.put_nowait(peer := MockEnd(reader, writer))
+        accepted.put_nowait(peer := MockEnd(reader, writer, is_remote=True))
         peer.send(m.Ping())
 
     async def locate(*_):

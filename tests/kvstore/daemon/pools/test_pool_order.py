@@ -107,21 +107,16 @@ async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_pat
 
 
 @pytest.mark.slow
-async def test_sidecar_of_an_earlier_release_shares_blocks_as_a_peer_and_through_its_disk(tmp_path):
+async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path):
     within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
     flags = f"--store-bytes={STORE_BYTES}", f"--disk-dir={tmp_path / 'disk'}", f"--disk-bytes={STORE_BYTES}", "--verify=full"
     async with cluster_in(tmp_path) as cluster:
         old = Daemon("old", tmp_path, cluster.target, *flags, within=within)
         cluster.stack.push_async_callback(old.close)
-        await cluster.sidecar("new", store_bytes=STORE_BYTES)
         await old.ready(cluster.directory)
-        async with Engine(tmp_path / "new", 4) as new_engine, Engine(old.socket_dir, 2) as old_engine:
-            await new_engine.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
-            await require_hit(old_engine, new_engine)
-            await old_engine.compute(range(1, 2 * SIZE + 1), [[5, 6]])
-            await eventually(lambda: new_engine.load(range(1, 2 * SIZE + 1), [[20, 21]]), "a hit", 60)
-            assert np.array_equal(new_engine.get([20, 21]), old_engine.get([5, 6]))
+        async with Engine(old.socket_dir, 2) as old_engine:
+            await old_engine.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
         assert await old.stop() == 0
     options = {"store_bytes": STORE_BYTES, "disk_dir": tmp_path / "disk", "disk_bytes": STORE_BYTES, "pool_bytes": 4096}
     async with serve(DaemonConfig(socket_dir=tmp_path / "s", **options)), Engine(tmp_path / "s", 2) as reader:
-        await require_hit(reader, new_engine)
+        await require_hit(reader, old_engine)

@@ -21,7 +21,6 @@ from kvferry import errors
 from kvferry.types import DevicePath, Path
 from kvferry.workers.handoff.direct import speeds
 from tests.fakes.freezing import frozen
-from tests.support import released
 from tests.workers.client.sources import LAYOUTS, SidecarProcess, SourceError, SourceProcess
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
@@ -420,17 +419,7 @@ def test_fork_does_not_disturb_nixl_and_exit_does_not_wait_for_a_stalled_read(ri
     assert "Traceback" not in log
 
 
-@pytest.mark.parametrize(
-    ("old_side", "release"),
-    [
-        (None, None),
-        ("theirs", "45f9c3b9"),
-        pytest.param("ours", "45f9c3b9", marks=pytest.mark.extended),
-        pytest.param("theirs", "944557f7", marks=pytest.mark.extended),
-        pytest.param("ours", "944557f7", marks=pytest.mark.extended),
-    ],
-)
-def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(hosts, old_side, release, tmp_path, monkeypatch):
+def test_auto_times_both_paths(hosts, monkeypatch):
     timed = []
     borrowed = []
     add_trial = speeds.PathSpeeds.add_trial
@@ -445,10 +434,6 @@ def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(host
     monkeypatch.setattr(speeds, "_MIN_TRIAL_BYTES", 1)
     monkeypatch.setattr(speeds, "_SIZE_CLASSES", (1,))
     with ExitStack() as stack:
-        if old_side:
-            old = SidecarProcess(tmp_path / "s", [*released.check_out(tmp_path / "old", release), sys.executable])
-            stack.callback(old.kill)
-            monkeypatch.setattr(hosts, old_side, old)
         rig = Rig(hosts, stack)
         address = rig.add_source(device_path="auto")
         rig.add_receiver("auto")
@@ -458,9 +443,8 @@ def test_auto_times_both_paths_even_if_one_sidecar_is_of_an_earlier_release(host
             reports = rig.hand_off(address, cache)
             assert sum(report.bytes for report in reports) == SOURCE.nbytes
             assert np.array_equal(target, SOURCE)
-        if old_side != "ours":
-            wait_until(lambda: len(borrowed) >= 2)
-            assert [path for _, path in borrowed[:2]] == [DevicePath.NIXL, DevicePath.STAGED]
-            assert len({rank for rank, _ in borrowed}) == 1  # Only the idle receiver gets them.
+        wait_until(lambda: len(borrowed) >= 2)
+        assert [path for _, path in borrowed[:2]] == [DevicePath.NIXL, DevicePath.STAGED]
+        assert len({rank for rank, _ in borrowed}) == 1  # Only the idle receiver gets them.
     assert timed[:2] == [(DevicePath.NIXL, 24), (DevicePath.STAGED, 24)]
     assert [divisor for _, divisor in timed].count(1) == 4
