@@ -105,6 +105,7 @@ class Outages:
         device: The probability that a copy fails.
         mid_transfer: The probability that one of a direct transfer's four processes is frozen or killed just after it starts.
         sender_naps: The probability that the prefill sidecar then freezes for longer than a late write, but keeps its sessions.
+        damage: The probability that a bit flips in a write over TCP, whether of KV or of messages between sidecars.
     """
 
     kills: int = 0
@@ -113,6 +114,7 @@ class Outages:
     device: float = 0.0
     mid_transfer: float = 0.0
     sender_naps: float = 0.0
+    damage: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -137,7 +139,7 @@ class Plan:
     arrival_seconds: float = 0.1
     early: float = 0.5
     cached: float = 0.3
-    verify: Verify = Verify.OFF
+    verify: Verify = Verify.SAMPLED
     mishaps: Mishaps = Mishaps()
     outages: Outages = Outages()
     network: Faults = NONE
@@ -189,10 +191,10 @@ def draw_plan(seed):
     ]
     largest = max(spec.block_tokens for spec in engines)  # One lease must hold a peer's block.
     engines = [replace(e, num_slots=e.num_slots and max(e.num_slots, 4 * largest // e.block_tokens)) for e in engines]
-    verify = random.choice((Verify.OFF, Verify.OFF, Verify.FULL))
+    verify = random.choice((Verify.OFF, Verify.SAMPLED, Verify.FULL))
     for number, spec in enumerate(() if uses_client else engines):
         has_stages = len(windows) == 1 and spec.tp_size < 4 and random.random() < 0.2
-        direct = random.choices(list(Direct), (6, 2, 1))[0] if spec.num_slots and verify is Verify.OFF else Direct.OFF
+        direct = random.choices(list(Direct), (6, 2, 1))[0] if spec.num_slots and verify is not Verify.FULL else Direct.OFF
         engines[number] = replace(spec, pp_size=1 + has_stages, direct=direct)
     plan = Plan(
         seed,
@@ -215,7 +217,9 @@ def draw_plan(seed):
     if seed % 4 > 1:
         names = ("delay", "late", "stall", "reorder", "full", "cut", "corrupt")
         rates = draw(0.1, 0.2, 0.1, 0.5, 0.3, 0.02, 0.02 * (plan.verify is Verify.FULL))
-        plan = replace(plan, outages=Outages(*draw(2, 2, 2, 0.05)), network=Faults(**dict(zip(names, rates, strict=True))))
+        damage = Random(f"damage {seed}").choice((0.0, 0.02, 0.1))
+        outages = Outages(*draw(2, 2, 2, 0.05), damage=damage)
+        plan = replace(plan, outages=outages, network=Faults(**dict(zip(names, rates, strict=True))))
     return plan
 
 

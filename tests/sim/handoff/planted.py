@@ -33,6 +33,7 @@ from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from tests.sim.data_net import SimLink
 from tests.sim.handoff.device import Copier
 from tests.sim.handoff.rdma import Export
 
@@ -67,6 +68,11 @@ def _replaces(target, attribute, symptom):
 @_replaces(Marks, "is_revoked", "wrong KV")
 def no_revocation_mark(*_):
     return False
+
+
+@_replaces(SimLink, "is_intact", "wrong KV")
+def tcp_payload_is_not_checked(*_):
+    return True
 
 
 @_replaces(FillTable, "_end_grant", "wrong KV")

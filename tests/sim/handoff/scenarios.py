@@ -30,6 +30,13 @@ def preempted_while_read(seed):
     )
 
 
+def damaged_on_tcp(seed):
+    """Two hosts run with default settings, and the network between them flips bits."""
+    prefill, decode = _STAGED if seed % 2 else (_PREFILL, _DECODE)
+    engines = replace(prefill, host="one"), replace(decode, host="other")
+    return Plan(seed, engines, num_requests=12, arrival_seconds=3.0, outages=Outages(damage=0.05))
+
+
 def frozen_sender(seed):
     """A prefill sidecar wakes up after its rank has left it and reused the blocks that it sends."""
     engines = replace(_STAGED[0], direct=Direct.ON), _DECODE
@@ -150,6 +157,7 @@ SCENARIOS = {
         make.__name__: make
         for make in (
             preempted_while_read,
+            damaged_on_tcp,
             frozen_sender,
             aborted_while_read,
             aborted_while_written,

@@ -23,13 +23,17 @@ class SocketLoop(SimLoop):
 
 
 class Socket:
-    """One end of a connection. A local write can be read at once, but its reader may wake up late."""
+    """One end of a connection. A local write can be read at once, but its reader may wake up late.
 
-    def __init__(self, net, process, *, is_local):
+    ``transform`` returns what the network makes of the bytes of a write.
+    """
+
+    def __init__(self, net, process, *, is_local, transform=bytes):
         self.peer = None
         self.reader = None
         self._net = net
         self._is_local = is_local
+        self._transform = transform
         self._buffer = bytearray()
         self._is_shut = self._has_eof = self._is_waking = False
         self._last_arrival = 0.0
@@ -37,7 +41,7 @@ class Socket:
 
     def pair(self, process):
         """Return the other end, which belongs to ``process``."""
-        self.peer = Socket(self._net, process, is_local=self._is_local)
+        self.peer = Socket(self._net, process, is_local=self._is_local, transform=self._transform)
         self.peer.peer = self
         return self.peer
 
@@ -50,7 +54,7 @@ class Socket:
     def send(self, data, _=0):
         if self._is_shut:
             raise BrokenPipeError
-        self._transmit(bytes(data))
+        self._transmit(self._transform(data))
         return len(data)
 
     def recv(self, size):

@@ -22,6 +22,7 @@ MAX_SEEDS = 400
 STEP_TOKENS = 16
 # The scenario that finds each bug, and a seed to try first. Other bugs are found by the first few random plans.
 FINDERS = {
+    "tcp_payload_is_not_checked": ("damaged_on_tcp", 0),
     "handoffs_share_the_link": ("full_link", 3),
     "turns_ignore_sizes": ("full_link", 3),
     "overtaking_never_ends": ("full_link", 1),
@@ -75,6 +76,13 @@ def test_handoff_invariants_hold_in_random_fault_scenarios(first):
 @pytest.mark.parametrize("first", range(0, 32, 16))
 def test_handoff_invariants_hold_in_random_fault_scenarios_with_direct_device_transfers(first):
     require_invariants("direct", range(first, first + 16))
+
+
+def test_damage_on_tcp_fails_some_handoffs_and_none_delivers_wrong_kv():
+    worlds = [World(SCENARIOS["damaged_on_tcp"](seed)).run() for seed in range(8)]
+    assert not any(world.violations for world in worlds)
+    assert all(world.num_damaged for world in worlds)
+    assert {outcome for world in worlds for outcome in world.outcomes.values()} == {True, False}
 
 
 def test_handoffs_take_turns_on_a_full_link():

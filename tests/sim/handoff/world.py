@@ -38,7 +38,7 @@ from kvferry.workers.vllm.handoff.params import Source
 from tests.sim import data_net
 from tests.sim.checked_store import WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
-from tests.sim.data_net import MOST_BYTES_OF_LINK, MOST_BYTES_ON_WAY, DataNet, SimLink, Violation
+from tests.sim.data_net import MOST_BYTES_OF_LINK, MOST_BYTES_ON_WAY, DataNet, SimLink, Violation, flip_bit
 from tests.sim.faults import NONE
 from tests.sim.handoff.clients import ClientEngine
 from tests.sim.handoff.direct import check_holds, check_path, expect_report, may_fail
@@ -64,6 +64,7 @@ class World:
     Attributes:
         violations: What did not hold.
         outcomes: Whether each request's load has succeeded.
+        num_damaged: How many writes over TCP had a bit flipped.
         trace: With ``is_traced``, every event of the sidecars' machines and every log record.
     """
 
@@ -88,9 +89,12 @@ class World:
         self.loop = SocketLoop(self.make_random("threads"))
         self.control = control = ControlNet(self.loop, self.make_random("control"), NONE, self.log)
         self.data = DataNet(self.loop, self.make_random("data"), NONE, control.latency, control.parted, control.at)
+        self.data.draw_damage = self._draw_damage
+        self.num_damaged = 0
         self.full_link = FullLink(self) if plan.prompts else None
         self._is_traced = is_traced
         self._disturbances = self.make_random("disturbances")
+        self._damage = self.make_random("damage")
         self._tasks = []
         self._marks = []
         self._connections = []
@@ -117,6 +121,18 @@ class World:
 
     def draw_cut(self):
         return self.data.chance.random() < self.data.faults.cut
+
+    def _draw_damage(self):
+        is_damaged = self._damage.random() < self.outages.damage
+        self.num_damaged += is_damaged
+        return is_damaged
+
+    def _damage_message(self, data):
+        sent = bytearray(data)
+        if sent and self._draw_damage():
+            self.log("a message is damaged")
+            flip_bit(sent, self._damage)
+        return bytes(sent)
 
     def log(self, line):
         if self._is_traced:
@@ -359,7 +375,7 @@ class World:
         serve = sidecar.data_port.services.get(target)
         if serve is None or sidecar.process.life is Life.DEAD or sidecar.spec.reach is Reach.FIREWALLED:
             raise ConnectionRefusedError
-        self._connections.append(sock := Socket(self.control, current(), is_local=False))
+        self._connections.append(sock := Socket(self.control, current(), is_local=False, transform=self._damage_message))
         self.control.later(sidecar.process, serve, sock.pair(sidecar.process), lambda _: None)
         return sock, None
 
