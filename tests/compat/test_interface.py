@@ -13,6 +13,7 @@ from tests.compat import probe, python_api, routes, snapshots
 
 WIRING = (
     *("cli", "bench", "sim", "launch", "router", "kvstore.daemon", "transfer.exchange", "transfer.staged", "transfer.native"),
+    "transfer.protocol",
     *("workers.vllm", "workers.sglang", "workers.sidecar", "workers.session", "workers.handoff", "workers.client.handoff"),
 )
 ENTRY_POINTS = (

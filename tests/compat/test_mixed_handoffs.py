@@ -133,7 +133,7 @@ def test_sidecars_of_different_data_plane_versions_refuse_a_handoff(versions, pa
     ):
         prefill("prefill", "refused", 1)
         decode("load", "refused", sources, False)
-        with pytest.raises((AssertionError, VersionMismatchError), match=r"VersionMismatchError|version 02 on the peer"):
+        with pytest.raises((AssertionError, VersionMismatchError), match="different version of the data-plane"):
             decode("wait", "refused", True)
 
 

@@ -344,7 +344,7 @@ async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypa
     monkeypatch.setattr(peers.Peers, "call_rpc", lambda *_: locations.get())
     monkeypatch.setattr(peers, "_open_socket", lambda located: (sockets[located], None))
     caller = peers.Peers(None)
-    async with asyncio.timeout(20), MockEnd(*await asyncio.open_unix_connection(sock=resumed)) as peer:
+    async with asyncio.timeout(20), MockEnd(*await asyncio.open_unix_connection(sock=resumed), is_remote=True) as peer:
         with frozen, monkeypatch.context() as hurried:
             hurried.setattr("kvferry.transfer.exchange.channel._PING_SECONDS", 0.001)
             locations.put_nowait("before")

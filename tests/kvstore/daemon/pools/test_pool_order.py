@@ -11,6 +11,7 @@ from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.main import serve
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.layout import Axis
 from kvferry.proto.codec import api
 from kvferry.types import Role, Verify
@@ -116,6 +117,13 @@ async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path):
         await old.ready(cluster.directory)
         async with Engine(old.socket_dir, 2) as old_engine:
             await old_engine.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
+            await require_hit(old_engine, old_engine)
+
+            async def is_on_disk():
+                indexes = (tmp_path / "disk").rglob("index")
+                return sum(len(list(read_records(path.read_bytes()[DESCRIPTION_BYTES:]))) for path in indexes) >= len(BLOCKS)
+
+            await eventually(is_on_disk, "written", 60)
         assert await old.stop() == 0
     options = {"store_bytes": STORE_BYTES, "disk_dir": tmp_path / "disk", "disk_bytes": STORE_BYTES, "pool_bytes": 4096}
     async with serve(DaemonConfig(socket_dir=tmp_path / "s", **options)), Engine(tmp_path / "s", 2) as reader:
