@@ -125,6 +125,7 @@ def test_earlier_releases_except_the_oldest_hand_off_kv_to_and_from_the_current_
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
+@pytest.mark.parametrize("versions", [released.COMMITS[-1]], indirect=True)  # Release 0.2 logs a traceback when it is refused.
 @pytest.mark.parametrize("pair", [("old/old", "new/new"), ("new/new", "old/old")], ids=["from old", "to old"])
 def test_sidecars_of_different_data_plane_versions_refuse_a_handoff(versions, pair):
     with (
