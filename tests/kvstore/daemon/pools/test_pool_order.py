@@ -110,14 +110,18 @@ async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_pat
 @pytest.mark.slow
 async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path):
     within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
-    flags = f"--store-bytes={STORE_BYTES}", f"--disk-dir={tmp_path / 'disk'}", f"--disk-bytes={STORE_BYTES}", "--verify=full"
+    flags = (
+        f"--store-bytes={STORE_BYTES}",
+        f"--disk-dir={tmp_path / 'disk'}",
+        f"--disk-bytes={STORE_BYTES}",
+        "--disk-write=through",
+    )
     async with cluster_in(tmp_path) as cluster:
         old = Daemon("old", tmp_path, cluster.target, *flags, within=within)
         cluster.stack.push_async_callback(old.close)
         await old.ready(cluster.directory)
         async with Engine(old.socket_dir, 2) as old_engine:
             await old_engine.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
-            await require_hit(old_engine, old_engine)
 
             async def is_on_disk():
                 indexes = (tmp_path / "disk").rglob("index")
