@@ -166,15 +166,22 @@ class Store:
         return self._pool.num_usable
 
     def require_fitting(self, owner: OwnerId, num_blocks: int) -> None:
-        """Raise an error unless the store has at least ``num_blocks`` blocks with memory, whatever they hold.
+        """Raise an error unless the store has at least ``num_blocks`` blocks with memory and without a hard pin.
 
         Raises:
             OutOfBlocksError: The store is still growing, so the caller should retry.
-            ContextLengthError: It has stopped growing.
+            ContextLengthError: It has stopped growing, or hard pins take the rest.
         """
-        if num_blocks <= self.num_usable:
+        num_unpinned = self.ask(lambda pool, _: pool.usable)
+        if num_blocks <= num_unpinned:
             return
         self._require_grown(owner, (), num_blocks)
+        if num_blocks <= self.num_usable:
+            raise ContextLengthError(
+                f"cannot store {num_blocks} blocks at once",
+                why=f"hard pins leave only {num_unpinned}",
+                hint="Split the data, unpin a prefix, or raise the sidecar's --store-bytes.",
+            )
         raise ContextLengthError(
             f"cannot store {num_blocks} blocks at once",
             why=f"the store has memory for only {self.num_usable}",
