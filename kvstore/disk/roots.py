@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Container
+from collections.abc import Collection, Container
 from pathlib import Path
 
 import numpy as np
 
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.formats import find_format, scan_index
 from kvferry.kvstore.disk.key_table import NONE, KeyTable
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_RECORD, RECORD_BYTES
 from kvferry.kvstore.disk.rows import KEY, Rows, has_parent
 
-__all__ = ["erase_root", "is_blank"]
+__all__ = ["erase_records", "is_blank"]
+
+_KEY_TYPE = f"S{KEY_BYTES}"
 
 
 def is_blank(directory: Path, description: bytes) -> bool:
@@ -27,21 +29,23 @@ def is_blank(directory: Path, description: bytes) -> bool:
     return not any(len(slots) for slots, _ in scan_index(folder))
 
 
-def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[BlockKey]:
-    """Durably erase the block ``key``, a root of the prefix tree, from an index file of the disk tier.
+def erase_records(directory: Path, description: bytes, keys: Collection[BlockKey]) -> Container[BlockKey]:
+    """Durably erase the blocks ``keys`` from an index file of the disk tier, which makes their descendants unreachable.
 
     ``directory`` has one index file per model and layout, and ``description`` selects it. Return the keys of the roots that
     remain in that file. Raises OSError.
     """
+    directory.stat()  # A directory that is missing may return with its blocks.
     if (folder := find_format(directory, description)) is None:
         return ()
+    wanted = np.array([key for key in keys if len(key) == KEY_BYTES], _KEY_TYPE)
     erased: list[int] = []
     others: list[Rows] = []
     for slots, rows in scan_index(folder):
-        is_root = ~has_parent(rows)
-        is_key = (rows[is_root, KEY : KEY + 2] == np.frombuffer(key, np.uint64)).all(axis=1)
-        erased += slots[is_root][is_key].tolist()
-        others.append(rows[is_root, KEY : KEY + 2][~is_key])
+        stored = np.ascontiguousarray(rows[:, KEY : KEY + 2])
+        is_wanted = np.isin(stored.view(_KEY_TYPE)[:, 0], wanted)
+        erased += slots[is_wanted].tolist()
+        others.append(stored[~has_parent(rows) & ~is_wanted])
     fd = os.open(folder / "index", os.O_RDWR if erased else os.O_RDONLY)
     try:
         for slot in erased:

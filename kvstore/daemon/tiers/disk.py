@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -222,7 +222,7 @@ class DiskTier:
         """
         if self._drives.is_only_drive_hung or (self._is_stalled and self._blocks is not None):
             return None
-        return await self._remove(lambda blocks: blocks.delete(keys))
+        return await self._remove(keys)
 
     def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool:
         """Return whether the disk tier may still have the block ``root``, which starts a prompt prefix or a stored byte string.
@@ -251,7 +251,7 @@ class DiskTier:
         if (directory := next((each for each in roots.find_directories(root) if each not in in_service), None)) is None:
             self._opening.release()
             return
-        erasing = roots.erase(directory, root, lambda: is_open or self._threads.is_quiet(None))
+        erasing = roots.erase(directory, (root,), lambda: is_open or self._threads.is_quiet(None))
         erasing.add_done_callback(lambda _: self._opening.release())
         try:
             await shield(erasing)
@@ -444,8 +444,8 @@ class DiskTier:
         if (blocks := self._blocks or self._loading) is not None:
             blocks.abort(owner)
 
-    async def _remove(self, run: Callable[[DiskBlocks], Awaitable[int]]) -> int | None:
-        """Call ``run`` to evict blocks from disk, while no other disk operation runs.
+    async def _remove(self, keys: Collection[BlockKey]) -> int | None:
+        """Evict blocks from disk, while no other disk operation runs.
 
         Return the number of evicted blocks, or None if a disk directory was out of service and so may still hold some.
         """
@@ -453,7 +453,7 @@ class DiskTier:
 
         async def remove(blocks: DiskBlocks) -> int:
             in_service = self._files.directories if self.index() is not None and self._files is not None else ()
-            num_removed = await run(blocks)
+            num_removed = await blocks.delete(keys)
             missed.difference_update(in_service)
             return num_removed
 
@@ -461,9 +461,37 @@ class DiskTier:
         if num_removed is None and not self._failure:
             return None
         for directory in self.directories:
-            if directory in missed and not (self._state.store_or_none and await self._get_roots().is_blank(directory)):
+            if directory in missed and not await self._remove_unopened(directory, keys):
                 return None
         return num_removed or 0
+
+    async def _remove_unopened(self, directory: Path, keys: Collection[BlockKey]) -> bool:
+        """Remove blocks from a directory that the tier has never opened, as on a drive that is too small for it.
+
+        Return whether the directory is now without them.
+        """
+        if (store := self._state.store_or_none) is None:
+            return False
+        roots = self._get_roots()
+        is_blank = await roots.is_blank(directory)
+        if is_blank is None:
+            return False
+        if is_blank:
+            return True
+        # A value starts at a root, and after one scan the roots are known.
+        if store.has_only_values and not any(directory in roots.find_directories(key) for key in keys):
+            return True
+        await self._opening.acquire()
+        if roots.has_opened(directory) or roots is not self._get_roots():
+            self._opening.release()
+            return False
+        erasing = roots.erase(directory, keys, lambda: None)
+        erasing.add_done_callback(lambda _: self._opening.release())
+        try:
+            await shield(erasing)
+        except OSError:
+            return False
+        return True
 
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
         """Run one stage of loading the disk index on a thread, and meanwhile serve the restores that the loaded part allows.

@@ -8,7 +8,7 @@ from every directory that may have it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.disk.records import describe
-from kvferry.kvstore.disk.roots import erase_root, is_blank
+from kvferry.kvstore.disk.roots import erase_records, is_blank
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 
 __all__ = ["DiskRoots"]
@@ -60,10 +60,13 @@ class DiskRoots:
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
         self._opened.update(files.directories)
 
-    async def is_blank(self, directory: Path) -> bool:
-        """Return whether a directory is known to have no blocks although the tier could never open it, as on a small drive."""
+    async def is_blank(self, directory: Path) -> bool | None:
+        """Return whether a directory that the tier could never open, as on a small drive, has no blocks.
+
+        Return None if the tier has opened it, or if its drive fails or hangs.
+        """
         if directory in self._opened:
-            return False
+            return None
         check = self._blank_checks.get(directory)
         if check is None or (check.done() and check.exception()):
             description = describe(self.store.stored_layout, self.store.fingerprint)
@@ -71,10 +74,16 @@ class DiskRoots:
             check.add_done_callback(ignore_outcome)
             self._blank_checks[directory] = check
         await asyncio.wait([check], timeout=_CHECK_SECONDS)
-        return check.done() and not check.exception() and check.result() and directory not in self._opened
+        is_known = check.done() and not check.exception() and directory not in self._opened
+        return check.result() if is_known else None
 
-    def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[Container[BlockKey]]:
-        """Start a thread that deletes the block ``key`` from a disk directory that is out of service.
+    def has_opened(self, directory: Path) -> bool:
+        return directory in self._opened
+
+    def erase(
+        self, directory: Path, keys: Collection[BlockKey], wait_for_io: Callable[[], object]
+    ) -> asyncio.Future[Container[BlockKey]]:
+        """Start a thread that deletes the blocks ``keys`` from a disk directory that is out of service.
 
         Otherwise the directory would serve the outdated block once it is back. The thread first calls ``wait_for_io``, which
         blocks until earlier disk I/O has finished.
@@ -83,7 +92,7 @@ class DiskRoots:
         def erase() -> Container[BlockKey]:
             wait_for_io()
             description = describe(self.store.stored_layout, self.store.fingerprint)
-            return self._drives[directory].run(partial(erase_root, directory, description, key), is_slow=True)
+            return self._drives[directory].run(partial(erase_records, directory, description, keys), is_slow=True)
 
         def record(done: asyncio.Future[Container[BlockKey]]) -> None:
             if done.exception() is None:
