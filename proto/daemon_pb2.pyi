@@ -317,6 +317,112 @@ class SyncOrderResponse(_message.Message):
 Global___SyncOrderResponse: _TypeAlias = SyncOrderResponse  # noqa: Y015
 
 @_typing.final
+class DropValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    PUTS_FIELD_NUMBER: _builtins.int
+    DELETES_FIELD_NUMBER: _builtins.int
+    receiver: _builtins.str
+    """These four are as in SyncOrderRequest, with at most 256 puts and as many deletes."""
+    clock: _builtins.int
+    puts: _builtins.bytes
+    deletes: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        receiver: _builtins.str = ...,
+        clock: _builtins.int = ...,
+        puts: _builtins.bytes = ...,
+        deletes: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "deletes", b"deletes", "puts", b"puts", "receiver", b"receiver"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DropValuesRequest: _TypeAlias = DropValuesRequest  # noqa: Y015
+
+@_typing.final
+class DropValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLOCK_FIELD_NUMBER: _builtins.int
+    BORROWERS_FIELD_NUMBER: _builtins.int
+    HAS_NEWER_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    clock: _builtins.int
+    has_newer: _builtins.bool
+    """The receiver may have a version with a later stamp, as when the sender's clock was behind."""
+    problem: _builtins.str
+    """Why the receiver's disk could bring an old version back after a crash, if it could."""
+    @_builtins.property
+    def borrowers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The incarnations of the sidecars that have just copied one of the values from the receiver."""
+
+    def __init__(
+        self,
+        *,
+        clock: _builtins.int = ...,
+        borrowers: _abc.Iterable[_builtins.str] | None = ...,
+        has_newer: _builtins.bool = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["borrowers", b"borrowers", "clock", b"clock", "has_newer", b"has_newer", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DropValuesResponse: _TypeAlias = DropValuesResponse  # noqa: Y015
+
+@_typing.final
+class AwaitHoldersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALL_ID_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    IS_DELETE_FIELD_NUMBER: _builtins.int
+    call_id: _builtins.str
+    """A repeated call has the same ID."""
+    is_delete: _builtins.bool
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The heads of 1 to 256 values."""
+
+    def __init__(
+        self,
+        *,
+        call_id: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        is_delete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "is_delete", b"is_delete", "keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AwaitHoldersRequest: _TypeAlias = AwaitHoldersRequest  # noqa: Y015
+
+@_typing.final
+class AwaitHoldersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AwaitHoldersResponse: _TypeAlias = AwaitHoldersResponse  # noqa: Y015
+
+@_typing.final
 class EraseScopeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -914,7 +1020,7 @@ class DeleteValuesResponse(_message.Message):
     found: _builtins.bytes
     """One byte for each key: 1 if it was in memory or on disk, and otherwise 0."""
     is_done: _builtins.bool
-    """All of the values are durably deleted."""
+    """All of the values are durably deleted, and their reachable holders have dropped them."""
     def __init__(
         self,
         *,

@@ -131,6 +131,11 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderResponse.FromString,
                 _registered_method=True)
+        self.DropValues = channel.unary_unary(
+                '/kvferry.v1.DaemonService/DropValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.DropValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DropValuesResponse.FromString,
+                _registered_method=True)
         self.EraseScope = channel.unary_unary(
                 '/kvferry.v1.DaemonService/EraseScope',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.EraseScopeRequest.SerializeToString,
@@ -283,6 +288,13 @@ class DaemonServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DropValues(self, request, context):
+        """Stop serving the versions that another sidecar's client is deleting or replacing. It applies to the whole sidecar.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def EraseScope(self, request, context):
         """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars.
         """
@@ -394,6 +406,11 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.SyncOrder,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderResponse.SerializeToString,
+            ),
+            'DropValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.DropValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DropValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.DropValuesResponse.SerializeToString,
             ),
             'EraseScope': grpc.unary_unary_rpc_method_handler(
                     servicer.EraseScope,
@@ -932,6 +949,33 @@ class DaemonService(object):
             _registered_method=True)
 
     @staticmethod
+    def DropValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/DropValues',
+            kvferry_dot_proto_dot_daemon__pb2.DropValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.DropValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def EraseScope(request,
             target,
             options=(),
@@ -1106,6 +1150,11 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.FromString,
                 _registered_method=True)
+        self.AwaitHolders = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/AwaitHolders',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.FromString,
+                _registered_method=True)
         self.ListValues = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/ListValues',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
@@ -1275,7 +1324,15 @@ class AttachmentServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteValues(self, request, context):
-        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks.
+        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks and AwaitHolders.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AwaitHolders(self, request, context):
+        """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
+        call fails as overloaded and is to be repeated.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1407,6 +1464,11 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.DeleteValues,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.SerializeToString,
+            ),
+            'AwaitHolders': grpc.unary_unary_rpc_method_handler(
+                    servicer.AwaitHolders,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.SerializeToString,
             ),
             'ListValues': grpc.unary_unary_rpc_method_handler(
                     servicer.ListValues,
@@ -2014,6 +2076,33 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/DeleteValues',
             kvferry_dot_proto_dot_daemon__pb2.DeleteValuesRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.DeleteValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AwaitHolders(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/AwaitHolders',
+            kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.FromString,
             options,
             channel_credentials,
             insecure,

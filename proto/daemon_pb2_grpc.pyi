@@ -77,6 +77,8 @@ class DaemonServiceStub:
     """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
     SyncOrder: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.SyncOrderRequest, _daemon_pb2.SyncOrderResponse]
     """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
+    DropValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.DropValuesRequest, _daemon_pb2.DropValuesResponse]
+    """Stop serving the versions that another sidecar's client is deleting or replacing. It applies to the whole sidecar."""
     EraseScope: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.EraseScopeRequest, _daemon_pb2.EraseScopeResponse]
     """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars."""
     ListErases: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListErasesRequest, _daemon_pb2.ListErasesResponse]
@@ -131,6 +133,8 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
     SyncOrder: _aio.UnaryUnaryMultiCallable[_daemon_pb2.SyncOrderRequest, _daemon_pb2.SyncOrderResponse]  # type: ignore[assignment]
     """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
+    DropValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.DropValuesRequest, _daemon_pb2.DropValuesResponse]  # type: ignore[assignment]
+    """Stop serving the versions that another sidecar's client is deleting or replacing. It applies to the whole sidecar."""
     EraseScope: _aio.UnaryUnaryMultiCallable[_daemon_pb2.EraseScopeRequest, _daemon_pb2.EraseScopeResponse]  # type: ignore[assignment]
     """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars."""
     ListErases: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListErasesRequest, _daemon_pb2.ListErasesResponse]  # type: ignore[assignment]
@@ -298,6 +302,14 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
 
     @_abc_1.abstractmethod
+    def DropValues(
+        self,
+        request: _daemon_pb2.DropValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.DropValuesResponse, _abc.Awaitable[_daemon_pb2.DropValuesResponse]]:
+        """Stop serving the versions that another sidecar's client is deleting or replacing. It applies to the whole sidecar."""
+
+    @_abc_1.abstractmethod
     def EraseScope(
         self,
         request: _daemon_pb2.EraseScopeRequest,
@@ -375,7 +387,11 @@ class AttachmentServiceStub:
     CommitValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]
     """Cache the written values under the keys that their headers give, and release the owner's blocks."""
     DeleteValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.DeleteValuesRequest, _daemon_pb2.DeleteValuesResponse]
-    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
+    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks and AwaitHolders."""
+    AwaitHolders: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.AwaitHoldersRequest, _daemon_pb2.AwaitHoldersResponse]
+    """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
+    call fails as overloaded and is to be repeated.
+    """
     ListValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
@@ -439,7 +455,11 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     CommitValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.CommitValuesRequest, _daemon_pb2.CommitValuesResponse]  # type: ignore[assignment]
     """Cache the written values under the keys that their headers give, and release the owner's blocks."""
     DeleteValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.DeleteValuesRequest, _daemon_pb2.DeleteValuesResponse]  # type: ignore[assignment]
-    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
+    """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks and AwaitHolders."""
+    AwaitHolders: _aio.UnaryUnaryMultiCallable[_daemon_pb2.AwaitHoldersRequest, _daemon_pb2.AwaitHoldersResponse]  # type: ignore[assignment]
+    """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
+    call fails as overloaded and is to be repeated.
+    """
     ListValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]  # type: ignore[assignment]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
@@ -632,7 +652,17 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.DeleteValuesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.DeleteValuesResponse, _abc.Awaitable[_daemon_pb2.DeleteValuesResponse]]:
-        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks."""
+        """Probe heads and try once to delete them. If that is not enough, the caller goes on with DeleteBlocks and AwaitHolders."""
+
+    @_abc_1.abstractmethod
+    def AwaitHolders(
+        self,
+        request: _daemon_pb2.AwaitHoldersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.AwaitHoldersResponse, _abc.Awaitable[_daemon_pb2.AwaitHoldersResponse]]:
+        """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
+        call fails as overloaded and is to be repeated.
+        """
 
     @_abc_1.abstractmethod
     def ListValues(

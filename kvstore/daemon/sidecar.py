@@ -332,6 +332,7 @@ class Sidecar:
         handlers: rpc.Handlers = [
             *pool.services.build_daemon_handlers(self._drain),
             (api.SYNC_ORDER, self._ordering.exchange.serve),
+            (api.DROP_VALUES, self._ordering.drop_values),
             (api.ERASE, self._ordering.erase),
             (api.LIST_ERASES, self._ordering.list_erases),
         ]

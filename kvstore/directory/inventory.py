@@ -34,10 +34,14 @@ class Inventory:
 
     Attributes:
         position: The position of the next entry to read in the pool's log of stored and removed blocks.
+        marker: A key without a block that the node wants in the directory, or None. It is reported ahead of the others, and
+            alone, so that a full directory cannot refuse its withdrawal.
     """
 
     def __init__(self, address: NodeAddress, reported: ReportedKeys | None = None, *, is_sparse: bool = False) -> None:
         self.position = -1
+        self.marker: BlockKey | None = None
+        self._reported_marker: BlockKey | None = None
         self._address = address
         self._is_sparse = is_sparse
         self._reported = ReportedKeys(RecordTable(0)) if reported is None else reported
@@ -85,6 +89,11 @@ class Inventory:
         Removals take priority, so that they make room in a full directory. Even an empty report is useful, because the directory
         responds with a digest of the node's keys, which reveals lost updates.
         """
+        if self.marker != self._reported_marker:
+            if self._reported_marker is not None:
+                return InventoryReport(self._address, (), (self._reported_marker,), False, self._is_sparse)
+            if self.marker is not None and not self._resync:
+                return InventoryReport(self._address, (self.marker,), (), False, self._is_sparse)
         removed = self._removed.list_oldest(_MAX_KEYS)
         stored = self._unreported.list_oldest(_MAX_KEYS - len(removed))
         return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync, self._is_sparse)
@@ -109,14 +118,22 @@ class Inventory:
 
         After a mismatch, the caller must arrange for all keys to be reported again, for example by creating a new inventory.
         """
-        for key in report.stored:
-            self._unreported.pop(key)
-            self._reported.add(key)
-        for key in report.removed:
-            self._removed.pop(key)
-            self._reported.remove(key)
+        if report.stored == (self.marker,):
+            self._reported_marker = self.marker
+        elif report.removed == (self._reported_marker,):
+            self._reported_marker = None
+        else:
+            for key in report.stored:
+                self._unreported.pop(key)
+                self._reported.add(key)
+            for key in report.removed:
+                self._removed.pop(key)
+                self._reported.remove(key)
         self._xor ^= xor_keys(report.stored + report.removed)
-        self._resync = digest != InventoryDigest(len(self._reported), self._xor)
+        num_keys = len(self._reported) + (self._reported_marker is not None)
+        self._resync = digest != InventoryDigest(num_keys, self._xor)
+        if self._resync:
+            self._reported_marker = None
         return not self._resync
 
     def is_queued(self, key: BlockKey) -> bool:
@@ -130,4 +147,4 @@ class Inventory:
     @property
     def is_reported(self) -> bool:
         """Whether all changes to this pool's set of cached blocks have been reported to the cluster's directory."""
-        return not self._unreported and not self._removed and not self._resync
+        return not self._unreported and not self._removed and not self._resync and self.marker == self._reported_marker

@@ -30,6 +30,7 @@ _MAX_SCANNED = 1 << 16  # Reading the origins of this many entries takes less th
 _ORIGIN = 3
 _PREVIOUS = 4
 _KEY = Struct("=qq")
+_ROW = Struct(f"={KEY_BYTES}sq")
 _ENTRY = Struct("=5q")
 
 
@@ -118,6 +119,11 @@ class ChangeLog:
                 return entry[STAMP]
             position = entry[_PREVIOUS]
         return 0
+
+    def encode_latest(self, heads: Sequence[BlockKey]) -> bytes:
+        """Return the latest change to each of ``heads`` that has one, as rows for a message."""
+        stamps = find_latest((self,), heads)
+        return b"".join(_ROW.pack(head, stamp) for head, stamp in zip(heads, stamps, strict=True) if stamp)
 
     def append(self, head: BlockKey, stamp: int, origin: int) -> None:
         """Add a put or delete, which must be later than any change that the log has for the same value."""
@@ -229,6 +235,11 @@ def find_latest(logs: Sequence[ChangeLog], heads: Sequence[BlockKey]) -> list[in
 
 def parse_rows(data: bytes) -> Rows:
     return np.frombuffer(data, np.int64).reshape(-1, ROW_WORDS)
+
+
+def parse_changes(data: bytes) -> dict[BlockKey, int]:
+    """Return the stamp of each head in the rows of a message."""
+    return dict(_ROW.iter_unpack(data))
 
 
 def list_heads(rows: Rows) -> list[BlockKey]:

@@ -5,6 +5,7 @@ They record when single keys were written or deleted, and when data was erased i
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -42,6 +43,7 @@ PIECE_BYTES = 1 << 20
 # The sidecar logs its latest key-value puts and deletes to a file, so that stale data stays invalid after a crash. The file keeps
 # this many of each.
 _RECENT_RECORDS = 1 << 15
+_RECORDS_PER_WRITE = 512
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -152,9 +154,14 @@ class RecentChanges:
 
     The log is a ring buffer in a file next to the sidecar's Unix sockets. Puts use its even slots and deletes its odd ones, so
     that neither overwrites the other.
+
+    Attributes:
+        error: Why the file lacks some records, or "". They are written with the next ones, or by :meth:`retry`.
     """
 
     def __init__(self, path: Path) -> None:
+        self.error = ""
+        self._unwritten: tuple[list[bytes], list[bytes]] = ([], [])
         self._path = path
         self._fd: int | None = None
         self._slots = [0, 1]
@@ -169,32 +176,38 @@ class RecentChanges:
                 self._slots[parity] = int(used[-1]) + 2
 
     def add(self, changes: Sequence[tuple[BlockKey, int]], *, is_delete: bool) -> None:
-        records = [encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
-        while records:
-            slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
-            num_fitting = min(len(records), _RECENT_RECORDS - slot // 2)
-            self._slots[is_delete] = slot + 2 * num_fitting
-            self._write(records[:num_fitting], slot * RECORD_BYTES)
-            del records[:num_fitting]
+        records = self._unwritten[is_delete]
+        records += [encode_record(head, stamp, IS_OWN | is_delete) for head, stamp in changes]
+        self.retry()
+
+    def retry(self) -> str:
+        """Write the records that the file lacks, and return :attr:`error`."""
+        self.error = ""
+        for parity, records in enumerate(self._unwritten):
+            try:
+                while records:
+                    slot = self._slots[parity] % (2 * _RECENT_RECORDS)
+                    num_fitting = min(len(records), _RECENT_RECORDS - slot // 2, _RECORDS_PER_WRITE)
+                    self._write(records[:num_fitting], slot * RECORD_BYTES)
+                    self._slots[parity] = slot + 2 * num_fitting
+                    del records[:num_fitting]
+            except OSError as error:
+                self.error = f"{self._path}: {error.strerror or error}"
+                del records[:-_RECENT_RECORDS]
+        return self.error
 
     def _write(self, records: Sequence[bytes], offset: int) -> None:
         """Write to every other slot from ``offset`` on, in one system call that rewrites the slots between them unchanged."""
         nbytes = (2 * len(records) - 1) * RECORD_BYTES
-        try:
-            if self._fd is None:
-                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-            if len(records) == 1:
-                os.pwrite(self._fd, records[0], offset)
-                return
+        if self._fd is None:
+            self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+        data: bytes | bytearray = records[0]
+        if len(records) > 1:
             data = bytearray(os.pread(self._fd, nbytes, offset).ljust(nbytes, b"\0"))
             for start, record in zip(range(0, nbytes, 2 * RECORD_BYTES), records, strict=True):
                 data[start : start + RECORD_BYTES] = record
-            os.pwrite(self._fd, data, offset)
-        # A failed write to this crash-recovery file is tolerable, because the put or delete is also recorded on the disk tiers
-        # and peers. It is not logged, because the sidecar already logs an error if it cannot save its state file in the same
-        # directory.
-        except OSError:
-            return
+        if os.pwrite(self._fd, data, offset) < nbytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def close(self) -> None:
         if self._fd is not None:

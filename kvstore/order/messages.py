@@ -1,4 +1,4 @@
-"""The messages of the sidecar's SyncOrder, Erase, ListErases and RemoveValues RPCs. daemon.proto documents their fields."""
+"""The messages of the sidecar's RPCs that order puts, deletes and erases. daemon.proto documents their fields."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.floors import Floor, Scope
-from kvferry.types import NodeAddress
+from kvferry.types import Incarnation, NodeAddress
 
 # A client that removes all of its stored data can list up to this many keys to keep. The list must fit into one RPC message.
 MAX_KEPT = 1 << 16
@@ -48,6 +48,29 @@ class OrderReceipt:
     cannot_call: bool = False
     followed: tuple[int, ...] = ()
     floors_digest: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DropValues:
+    receiver: str
+    clock: int
+    puts: bytes = b""
+    deletes: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class DroppedValues:
+    clock: int
+    borrowers: tuple[Incarnation, ...] = ()
+    has_newer: bool = False
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitHolders:
+    call_id: str
+    keys: tuple[BlockKey, ...]
+    is_delete: bool = False
 
 
 @dataclass(frozen=True, slots=True)

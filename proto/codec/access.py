@@ -43,6 +43,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/ReadBlocks": (_SIDECAR,),
     "DaemonService/RevokeGrant": (_ROUTER,),
     "DaemonService/SyncOrder": (_SIDECAR,),
+    "DaemonService/DropValues": (_SIDECAR,),
     "DaemonService/TakeOver": (_SIDECAR,),
     "DirectoryService/Announce": (_SIDECAR,),
     "DirectoryService/ListNodes": (_ADMIN, _ROUTER, _SIDECAR),

@@ -120,6 +120,7 @@ COPY_PROMPT = _define(_DAEMON, "CopyPrompt", control.CopyPrompt, control.CopyPro
 FETCH_BLOCKS = _define(_DAEMON, "FetchBlocks", messages.FETCH_BLOCKS, int)
 PREFETCH = _define(_DAEMON, "Prefetch", messages.PREFETCH, control.Empty)
 SYNC_ORDER = _define(_DAEMON, "SyncOrder", order.ORDER_UPDATE, order.ORDER_RECEIPT)
+DROP_VALUES = _define(_DAEMON, "DropValues", order.DROP_VALUES, order.DROPPED_VALUES)
 ERASE = _define(_DAEMON, "EraseScope", order.ERASE, Erasure)
 LIST_ERASES = _define(_DAEMON, "ListErases", control.Empty, tuple[RecentErase, ...])
 
@@ -145,6 +146,7 @@ LEASE_VALUES = _define(_ATTACHMENT, "LeaseValues", values.LEASE_VALUES, HeldValu
 RESERVE_VALUES = _define(_ATTACHMENT, "ReserveValues", values.RESERVE_VALUES, HeldValues)
 COMMIT_VALUES = _define(_ATTACHMENT, "CommitValues", values.COMMIT_VALUES, tuple[BlockKey, ...])
 DELETE_VALUES = _define(_ATTACHMENT, "DeleteValues", values.DELETE_VALUES, DeletedValues)
+AWAIT_HOLDERS = _define(_ATTACHMENT, "AwaitHolders", order.AWAIT_HOLDERS, control.Empty)
 LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 

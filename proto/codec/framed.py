@@ -69,6 +69,7 @@ _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
     13: api.RESERVE_VALUES,
     14: api.COMMIT_VALUES,
     16: api.DELETE_VALUES,
+    18: api.AWAIT_HOLDERS,
 }
 # Only a sidecar that reports ``frames_removals`` serves this, and only a BlockingChannel calls it.
 _REMOVAL_METHODS: dict[int, rpc.Rpc[Any, Any]] = {17: api.REMOVE_VALUES}

@@ -1,4 +1,4 @@
-"""The validated messages of SyncOrder, Erase and RemoveValues."""
+"""The validated messages of SyncOrder, DropValues, AwaitHolders, Erase and RemoveValues."""
 
 from __future__ import annotations
 
@@ -8,9 +8,19 @@ import numpy as np
 
 from kvferry.kvstore.order.changes import ROW_BYTES, STAMP, parse_rows
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
-from kvferry.kvstore.order.messages import MAX_KEPT, Erase, OrderReceipt, OrderUpdate, RemoveValues
+from kvferry.kvstore.order.messages import (
+    MAX_KEPT,
+    AwaitHolders,
+    DroppedValues,
+    DropValues,
+    Erase,
+    OrderReceipt,
+    OrderUpdate,
+    RemoveValues,
+)
 from kvferry.kvstore.order.stamps import MAX_STAMP
 from kvferry.kvstore.order.watermarks import WATERMARK
+from kvferry.kvstore.value_batches import MAX_VALUES
 from kvferry.kvstore.value_heads import MARKER_BYTES
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec.derive import derive, register
@@ -68,6 +78,21 @@ ORDER_UPDATE = derive(
     log_id=read_stamp,
 )
 ORDER_RECEIPT = derive(daemon_pb2.SyncOrderResponse, OrderReceipt, clock=read_stamp)
+DROP_VALUES = derive(
+    daemon_pb2.DropValuesRequest,
+    DropValues,
+    (lambda m: max(len(m.puts), len(m.deletes)) <= MAX_VALUES * ROW_BYTES, f"at most {MAX_VALUES} values can be dropped"),
+    clock=read_stamp,
+    puts=_read_changes,
+    deletes=_read_changes,
+)
+DROPPED_VALUES = derive(daemon_pb2.DropValuesResponse, DroppedValues, clock=read_stamp)
+AWAIT_HOLDERS = derive(
+    daemon_pb2.AwaitHoldersRequest,
+    AwaitHolders,
+    (lambda m: m.call_id and 0 < len(m.keys) <= MAX_VALUES, f"a call ID and 1 to {MAX_VALUES} keys are required"),
+    keys=read_keys,
+)
 ERASE = derive(
     daemon_pb2.EraseScopeRequest,
     Erase,

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 from kvferry.common.protocol.restores import RESTORE_SECONDS
+from kvferry.common.waiting import ignore_outcome, move_on_after
 from kvferry.control import Acquire
 from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.keys import BlockKey
@@ -17,10 +18,17 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.order.holders import make_listed_key
+from kvferry.kvstore.order.messages import AwaitHolders
 from kvferry.kvstore.value_batches import DeletedValues, DeleteValues
+from kvferry.proto.codec import api
+from kvferry.proto.codec.value_messages import read_deleted
 from kvferry.types import Pin
 
 _READER_POLL_SECONDS = 0.01
+# How long one call waits for other sidecars. It must respond before the client's timeout, which would end the client's session.
+_HOLDERS_SECONDS = 3.0
+_RESULT_SECONDS = 60.0
 
 
 @dataclass(eq=False)
@@ -31,26 +39,83 @@ class Deleter:
     gate: Gate
     disk: DiskTier | None
     deletions: Deletions = field(default_factory=Deletions)
+    _waits: dict[str, asyncio.Task[None]] = field(default_factory=dict)
 
     def answer_delete(self, message: bytes, respond: Callable[[bytes], None]) -> bool:
-        """Do :meth:`delete_values` for an encoded request. Return False if a disk, a reader, a pin or a sweep is in the way."""
+        """Do :meth:`delete_values` for an encoded request. Return False if it must wait, as for a disk or a peer."""
         storage = self.gate.order.storage
         if self.disk is not None or not self.gate.is_swept or (storage is not None and storage.may_have_to_save):
+            return False
+        if not self.gate.is_alone:
             return False
 
         def commit(response: bytes, heads: list[BlockKey]) -> None:
             self.gate.record_unpinned_deletes(heads)
+            if self.gate.is_log_failing:  # The client's next attempt reports that.
+                unfinished = replace(read_deleted(response), is_done=False)
+                response = api.DELETE_VALUES.response.write(unfinished).SerializeToString()
             respond(response)
             self.deletions.end(heads)
 
         return self.state.last_generation.store.ask(lambda pool, _: pool.evict_values(message, commit))
 
     async def delete_values(self, request: DeleteValues) -> DeletedValues:
-        """Delete values durably. Return which of them existed, and whether all are gone. If not, the client retries."""
+        """Delete values everywhere. Return which of them existed, and whether all are gone. If not, the client retries."""
         heads = request.keys
         found = bytes(self.gate.probe_live(heads))
         if request.if_stored and not any(found[:1]):
             return DeletedValues(found, is_done=False)
+        is_done = await self._try_delete(heads) and await self.try_tell_holders(heads, is_delete=True)
+        return DeletedValues(found, is_done)
+
+    async def try_tell_holders(self, heads: Sequence[BlockKey], *, is_delete: bool) -> bool:
+        """Wait briefly until the other sidecars have dropped the old versions of some values. Return whether they have."""
+        if self.gate.is_alone:
+            return True
+        with suppress(OverloadedError, PeerUnavailableError):
+            async with move_on_after(_HOLDERS_SECONDS):
+                await self._tell_holders(heads, is_delete=is_delete)
+                return True
+        return False
+
+    async def await_holders(self, request: AwaitHolders) -> None:
+        """Serve the AwaitHolders RPC, with which a client ends a delete or a replacing put.
+
+        Raises:
+            OverloadedError: The wait goes on. The client repeats the call to get the result.
+            PeerUnavailableError: The change cannot be recorded, or a running sidecar may still serve an old version.
+        """
+        call_id = request.call_id
+        if (task := self._waits.pop(call_id, None)) is None:
+            task = asyncio.create_task(self._complete(request))
+            task.add_done_callback(ignore_outcome)
+        await asyncio.wait([task], timeout=_HOLDERS_SECONDS)
+        if task.done():
+            return task.result()
+        self._waits[call_id] = task
+        asyncio.get_running_loop().call_later(_RESULT_SECONDS, self._waits.pop, call_id, None)
+        raise OverloadedError("other sidecars have yet to drop the old value", hint="Retry.")
+
+    async def _complete(self, request: AwaitHolders) -> None:
+        await self._tell_holders(request.keys, is_delete=request.is_delete)
+        storage = self.gate.order.storage
+        if storage is not None and (why := await storage.save_deletes()):
+            raise self._make_disk_error("the removal of the old value cannot be recorded", why)
+
+    async def _tell_holders(self, heads: Sequence[BlockKey], *, is_delete: bool) -> None:
+        holders = self.gate.holders
+        if holders is None or holders.is_alone:
+            return
+        store = self.state.last_generation.store
+        listed_key = make_listed_key(store.weights)
+        has_newer = await holders.tell(heads, store.fingerprint, listed_key)
+        # This sidecar's clock may have been behind that of the put. It has now caught up, so a second delete covers that version.
+        if has_newer and is_delete:
+            await self.delete_durably(heads)
+            await holders.tell(heads, store.fingerprint, listed_key)
+
+    async def _try_delete(self, heads: Sequence[BlockKey]) -> bool:
+        """Delete values from this sidecar, and return whether all are gone."""
         with suppress(OverloadedError):
             async with limit_removal():
                 await self.delete_durably(heads)
@@ -59,8 +124,8 @@ class Deleter:
                 # that is not durable.
                 if is_done and self.disk is not None:
                     await self.delete_durably(heads)
-                return DeletedValues(found, is_done)
-        return DeletedValues(found, is_done=False)
+                return is_done
+        return False
 
     async def delete_durably(self, keys: Sequence[BlockKey]) -> int:
         """Do :meth:`delete` for a client, and log it on disk and for the other sidecars, so that no copy returns."""
@@ -79,7 +144,7 @@ class Deleter:
                     await storage.save()
                 raise
             if storage is not None and (why := await storage.save()):
-                raise self._make_disk_error("the delete cannot be recorded on disk", why)
+                raise self._make_disk_error("the delete cannot be recorded", why)
         return num_removed
 
     async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from typing import TYPE_CHECKING
 
 from kvferry.control import Acquire, Acquired, Extend, ReservePart, Seal
@@ -148,9 +149,10 @@ class Writes:
 
     def try_commit_values(self, request: CommitValues, respond: Callable[[_Keys], None]) -> bool:
         """Do :meth:`commit_values` and respond, unless that has to wait for a disk or for the removal of another version."""
-        if self.disk is not None or self._list_taken(request.heads):
+        if self.disk is not None or self._list_taken(request.heads) or self.gate.list_in_other_pools(request.heads):
             return False
-        self._publish(request.owner, self._read_written(request))
+        if self._publish(request.owner, self._read_written(request)):
+            self.gate.require_logged()
         respond(())
         self.members.release(request.owner)
         return True
@@ -158,6 +160,7 @@ class Writes:
     async def commit_values(self, request: CommitValues) -> _Keys:
         """Publish the written values in place of any versions that have arrived since. Return the heads to write again."""
         values = self._read_written(request)
+        replaced = {*compress(request.heads, self.gate.probe(request.heads)), *self.gate.list_in_other_pools(request.heads)}
         if taken := self._list_taken(request.heads):
             async with limit_removal():
                 for head in taken:
@@ -169,6 +172,10 @@ class Writes:
         self.members.release_soon(request.owner)
         if must_save:
             await self.gate.save_put()
+        # If the holders take longer, the client writes these values again as replacements, and then waits for them itself.
+        outdated = sorted(replaced.difference(taken))
+        if outdated and not await self.deleter.try_tell_holders(outdated, is_delete=False):
+            taken += outdated
         return tuple(taken)
 
     async def _prepare_seal(self, request: Seal) -> bool:

@@ -1,4 +1,4 @@
-"""Serves the Erase, ListErases and RemoveValues RPCs.
+"""Serves the Erase, ListErases, RemoveValues and DropValues RPCs.
 
 An erase or removal records a *floor* on all sidecars: a timestamp that invalidates all older data in its scope, such as a tenant.
 """
@@ -17,20 +17,32 @@ from kvferry.common import logs
 from kvferry.common.pacing import pace_slices
 from kvferry.common.waiting import move_on_after
 from kvferry.control import Empty
-from kvferry.errors import KvferryError, NotFoundError, OverloadedError
+from kvferry.errors import NotFoundError, OverloadedError, PeerUnavailableError
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
 from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
-from kvferry.kvstore.daemon.membership.announcer import ANNOUNCE_SECONDS, TTL_SECONDS
+from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange
 from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.order.holders import Holders
 from kvferry.kvstore.daemon.order.peers import Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import RESPONSE_SECONDS, Storage
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.directory import Directory, EmbeddedDirectory
+from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.order.changes import parse_changes
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
-from kvferry.kvstore.order.messages import Erase, Erasure, ReachedPeer, RecentErase, RemovedValues, RemoveValues
+from kvferry.kvstore.order.messages import (
+    DroppedValues,
+    DropValues,
+    Erase,
+    Erasure,
+    ReachedPeer,
+    RecentErase,
+    RemovedValues,
+    RemoveValues,
+    TierErasure,
+)
 from kvferry.kvstore.order.stamps import SECOND
 from kvferry.kvstore.value_heads import VALUES_MODEL, count_distinct, split_keys
 from kvferry.layout import CROSS_LAYER
@@ -50,8 +62,7 @@ _DISK_SECONDS = 10.0
 _FLUSH_SECONDS = 2.0
 _RETRY_SECONDS = 0.5
 _POLL_SECONDS = 0.02
-_DIRECTORY_SECONDS = 1.0
-_MAX_INCOMPLETE_SECONDS = TTL_SECONDS + 2 * ANNOUNCE_SECONDS
+_REPORT_SECONDS = 1.2  # A peer has reported a new copy to the directory by then.
 _RESULT_SECONDS = 60.0
 _RECENT_SECONDS = 7 * 24 * 3600
 _MAX_RECENT = 1024
@@ -77,6 +88,7 @@ class OrderService:
         self._name = self.address.node
         self.storage = self.order.storage = Storage(self.order, self.socket_dir, self.disk_dir)
         self.exchange = Exchange(self.order, self.storage, self.directory, self.channels, self.address)
+        self._holders = Holders(self.order, self.exchange, self.directory, self.channels, self.address)
         self._gates: list[Gate] = []
         self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
 
@@ -84,6 +96,7 @@ class OrderService:
         self._gates.append(gate)
         gate.gates = self._gates
         gate.exchange = self.exchange
+        gate.holders = self._holders
         if gate.disk is not None:
             self.storage.adopt(gate.disk.directories)
 
@@ -100,7 +113,29 @@ class OrderService:
     async def flush(self) -> None:
         """Before shutdown, save the log of which stored data was written, deleted or erased, and send peers what they lack."""
         async with move_on_after(_FLUSH_SECONDS):
-            await asyncio.gather(self._save_last(), self.exchange.flush())
+            await asyncio.gather(self._save_last(), self.exchange.flush(), self._wait_for_borrowers())
+
+    async def drop_values(self, request: DropValues, _: rpc.Call) -> DroppedValues:
+        """Serve the DropValues RPC. The records hide the old versions at once, and the sweep frees their blocks later."""
+        order = self.order
+        # A peer's old address may now belong to a sidecar of another fleet.
+        if request.receiver != self._name:
+            raise PeerUnavailableError(f"this sidecar is not {request.receiver}")
+        await self.storage.wait_until_loaded()
+        is_ahead = order.clock.stamp() - request.clock > SECOND
+        order.clock.observe(request.clock)
+        latest: dict[BlockKey, int] = {}
+        for log, data in ((order.deletes, request.deletes), (order.puts, request.puts)):
+            for head, stamp in parse_changes(data).items():
+                order.note_change(log, head, stamp)
+                latest[head] = max(stamp, latest.get(head, 0))
+        has_newer = is_ahead or any(order.puts.find(head) > stamp for head, stamp in latest.items())
+        borrowers = tuple(sorted(order.loans.find_borrowers(latest)))
+        for gate in self._gates:
+            gate.shares_values = True
+        is_on_disk = any(_may_have_on_working_disk(gate, latest) for gate in self._gates)
+        problem = await self.storage.save() if is_on_disk else ""
+        return DroppedValues(order.clock.stamp(), borrowers, has_newer, problem)
 
     async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
         """Serve the Erase RPC: start an erase unless the request only polls, and return each tier's progress."""
@@ -123,6 +158,8 @@ class OrderService:
         present = {peer.name for peer in peers if not peer.error or peer.is_released}
         absent = sorted({peer.name for peer in peers} - present - {self._name})
         tiers = tuple(report(floor) for report in order.reporters)
+        if why := self.storage.describe_unsaved_floors():
+            tiers += (TierErasure("record of the erase", is_done=False, problem=why),)
         reached = () if request.stamp else tuple(ReachedPeer(peer.name, peer.control) for peer in peers if not peer.error)
         return Erasure(floor.stamp, tiers, tuple(absent), reached, listing_error)
 
@@ -153,6 +190,11 @@ class OrderService:
     def _list_evictions(self) -> list[asyncio.Task[None]]:
         return [task for gate in self._gates for task in gate.evictions]
 
+    async def _wait_for_borrowers(self) -> None:
+        """Stay until the directory lists the copies that peers have just made, because only this sidecar knows of them."""
+        seconds = self.order.loans.last_ended_at + _REPORT_SECONDS - asyncio.get_running_loop().time()
+        await asyncio.sleep(max(0.0, seconds))
+
     async def _save_last(self) -> None:
         order = self.order
         self.storage.hurry()
@@ -171,7 +213,7 @@ class OrderService:
         Return its floor, and an error message if the peers could not be listed.
         """
         exchange = self.exchange
-        listing_error = await self._refresh_all_peers()
+        listing_error = await exchange.refresh_all_peers()
         # Call every peer first, which advances the local clock to theirs. The erase only covers data with an earlier timestamp,
         # so its own must be later than every peer's clock.
         await exchange.send_to(exchange.peers.values())
@@ -179,25 +221,6 @@ class OrderService:
         self.order.add_floor(floor, floor.stamp)
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
         return floor, listing_error
-
-    async def _refresh_all_peers(self) -> str:
-        """List the peers, and wait for those that a restarted directory does not know yet. Return an error message, or ""."""
-        if isinstance(self.directory, EmbeddedDirectory):  # It is this process's own.
-            return await self.exchange.refresh_peers()
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _MAX_INCOMPLETE_SECONDS
-        while not (error := await self.exchange.refresh_peers()):
-            # This follows the listing, so that a restart between the two calls is noticed.
-            try:
-                async with asyncio.timeout(_DIRECTORY_SECONDS):
-                    if await self.directory.is_complete():
-                        return ""
-            except (TimeoutError, KvferryError) as failure:
-                return str(failure) or "the call timed out"
-            if loop.time() > deadline:
-                return "it has just restarted"
-            await asyncio.sleep(_RETRY_SECONDS)
-        return error
 
     async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
@@ -209,7 +232,7 @@ class OrderService:
         floor, listing_error = await self._issue(scope, request.kept)
         unsaved = await self.storage.save_removal(floor)
         failures = await _gather([_remove_dead(gate, heads, scope) for gate, heads in zip(gates, found, strict=True)])
-        problems = [f"the removal may not outlast a power failure ({unsaved})"] if unsaved else []
+        problems = [f"the removal may not outlast a restart ({unsaved})"] if unsaved else []
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
         count = partial(count_distinct, found, request.kept)
@@ -235,7 +258,7 @@ class OrderService:
             await exchange.send_to(left)
             if listing_error or any(peer.error for peer in left):
                 await asyncio.sleep(_RETRY_SECONDS)
-                listing_error = await self._refresh_all_peers()
+                listing_error = await exchange.refresh_all_peers()
         problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
         for peer in left:
             state = "runs an earlier release" if peer.is_released else "does not respond"
@@ -252,6 +275,11 @@ def _may_have_values(peer: Peer) -> bool:
     return any(
         info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
     )
+
+
+def _may_have_on_working_disk(gate: Gate, heads: Collection[BlockKey]) -> bool:
+    """Return whether a restart could bring one of the values back. A failed drive must not fail the whole fleet's deletes."""
+    return gate.disk is not None and not gate.disk.describe_failure() and any(map(gate.may_have, heads))
 
 
 def _is_disk_behind(gate: Gate) -> bool:

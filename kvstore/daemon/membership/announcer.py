@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import cast
+from typing import Protocol, cast
 
 from kvferry.common.backoff import double_delay
 from kvferry.common.protocol.extra_keys import may_have_extras
@@ -21,6 +21,7 @@ from kvferry.kvstore.directory.contents import Contents
 from kvferry.kvstore.directory.coverage import Coverage
 from kvferry.kvstore.directory.sparse_contents import SparseContents
 from kvferry.kvstore.disk.tiers import Tiers
+from kvferry.kvstore.order.loans import LOAN_SECONDS
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 
@@ -59,6 +60,14 @@ _BUSY_LATENCY_SECONDS = 0.05
 _MIN_PACED_KEYS = 512
 _MIN_PAUSE_SECONDS = 0.001
 _MAX_PAUSE_SECONDS = 10.0
+_MAX_BACKLOG_KEYS = 2048  # With more unreported keys than this, the directory does not count as having the pool's values.
+
+
+class ListedValues(Protocol):
+    """What a pool knows about its marker key, which tells other sidecars that the directory has all of its values."""
+
+    def choose_listed_key(self) -> BlockKey | None: ...
+    def has_lent_any(self, keys: Sequence[BlockKey]) -> bool: ...
 
 
 class Announcer:
@@ -126,7 +135,11 @@ class Reporter:
         address: NodeAddress,
         content: Callable[[], Store | Tiers | None],
         pending_writes: PendingWrites | None = None,
+        values: ListedValues | None = None,
     ) -> None:
+        self._values = values
+        self._caught_up: Contents | SparseContents | None = None  # The contents, while the directory keeps up with them.
+        self._unmarked_until = float("-inf")
         self._directory = directory
         self._address = address
         self._content = content
@@ -187,6 +200,7 @@ class Reporter:
         if contents.has_work:
             contents.step()
         self._follow_writes(contents)
+        self._update_marker(contents)
         # If this sidecar had to register with the cluster directory again, the directory may have lost its list of this sidecar's
         # blocks. Send a report now: the response has a hash of that list, which reveals a loss. Only the Redis directory's client
         # has the registration counter ``num_joins``.
@@ -206,9 +220,20 @@ class Reporter:
         if self._contents is contents:
             if is_behind:
                 return 0.0
+            if _is_complete(contents):
+                self._caught_up = contents
+            self._update_marker(contents)
             if contents.inventory.is_reported and not contents.is_listing:
                 return _REPORT_SECONDS
         return min(_REPORT_SECONDS, max(_MIN_PAUSE_SECONDS, self._report_at - now())) if self._report_at > now() else 0.0
+
+    def _update_marker(self, contents: Contents | SparseContents) -> None:
+        """Report the marker key only while a lookup leads to every value of the pool, and to every copy that it has just lent."""
+        inventory = contents.inventory
+        if self._is_failing or _withholds_keys(contents) or inventory.num_unreported > _MAX_BACKLOG_KEYS:
+            self._caught_up = None
+        is_listed = self._caught_up is contents and asyncio.get_running_loop().time() >= self._unmarked_until
+        inventory.marker = self._values.choose_listed_key() if self._values and is_listed else None
 
     def _follow_writes(self, contents: Contents | SparseContents) -> None:
         """Queue the keys of the writes that have begun, and check those of the writes that have ended."""
@@ -252,6 +277,11 @@ class Reporter:
         """Send the directory one report of stored and evicted blocks, and return the seconds until another may follow."""
         now = asyncio.get_running_loop().time
         report = contents.inventory.report()
+        # Without the key, a delete would no longer ask this pool who has copied that value.
+        if self._values is not None and report.removed and self._values.has_lent_any(report.removed):
+            self._unmarked_until = now() + LOAN_SECONDS
+            self._update_marker(contents)
+            report = contents.inventory.report()
         started = now()
         try:
             digest = await self._directory.report(report)
@@ -314,6 +344,9 @@ class Reporter:
 
 def _is_complete(contents: Contents | SparseContents) -> bool:
     """Return whether the directory has every key that was collected for it, apart from the latest changes."""
-    if contents.is_listing or (isinstance(contents, SparseContents) and contents.selection.num_withheld):
-        return False
-    return contents.inventory.is_reported
+    return not _withholds_keys(contents) and contents.inventory.is_reported
+
+
+def _withholds_keys(contents: Contents | SparseContents) -> bool:
+    """Return whether some stored blocks are not even queued for a report."""
+    return contents.is_listing or (isinstance(contents, SparseContents) and bool(contents.selection.num_withheld))

@@ -23,7 +23,7 @@ from kvferry.kvstore.daemon.order.peers import HEARTBEAT_SECONDS, Peer, Peers
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
 from kvferry.kvstore.daemon.order.updates import Sent, Share, apply_update, read_page
-from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.order.messages import OrderReceipt, OrderUpdate
 from kvferry.kvstore.order.stamps import SECOND
 from kvferry.node import NodeInfo
@@ -36,6 +36,8 @@ _CALL_SECONDS = 1.0
 _LIST_SECONDS = 2.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
+_MAX_INCOMPLETE_SECONDS = TTL_SECONDS + 2 * ANNOUNCE_SECONDS
+_INCOMPLETE = "it has just restarted"
 _IDLE_SECONDS = 2 * HEARTBEAT_SECONDS  # The connection to a former neighbor is closed after this long.
 # A sidecar that was paused (as by SIGSTOP) for longer than this must ask its peers for the deletions that it missed. Its entry in
 # the node directory may have expired, and a fleet-wide deletion (remove_all) waits only for listed sidecars.
@@ -62,10 +64,14 @@ class Exchange:
 
     ``order`` holds this sidecar's records, and ``address`` identifies this sidecar. Set ``control`` to its gRPC address before
     :meth:`run`. Use this class only on the event loop's thread.
+
+    Attributes:
+        has_listed_fleet: Whether the peers have ever been listed by a directory that knew all running sidecars.
     """
 
     def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
         self.control = ""
+        self.has_listed_fleet = False
         self.peers = Peers(storage.peers)
         self._order = order
         self._storage = storage
@@ -121,7 +127,7 @@ class Exchange:
                 self._changed.clear()
                 next_round_at = self._now() + _BATCH_SECONDS
                 for index, peer in enumerate(self._list_due()):
-                    await _wait_for_turn(index)
+                    await wait_for_turn(index)
                     peer.num_senders += 1
                     group.create_task(self._send_in_background(peer))
                 await self._disconnect_unused()
@@ -157,12 +163,34 @@ class Exchange:
             # count that time from now, because it may have left only just before this poll.
             if peer.pools:
                 peer.seen_at = now
-            peer.pools = pools.get(peer, [])
+            peer.note_listing(pools.get(peer, []), now)
             if peer.is_released and all(info.address.incarnation != peer.incarnation for info in peer.pools):
                 peer.error = None
             if now - peer.seen_at > _FORGET_SECONDS:
                 self.peers.forget(peer)
         return ""
+
+    async def check_listing(self) -> str:
+        """Return why the listing that :meth:`refresh_peers` has just fetched may lack running sidecars, or ""."""
+        if not isinstance(self._directory, EmbeddedDirectory):  # That one is this process's own.
+            try:
+                async with asyncio.timeout(_CALL_SECONDS):
+                    is_complete = await self._directory.is_complete()
+            except (TimeoutError, KvferryError) as error:
+                return str(error) or "the call timed out"
+            if not is_complete:
+                return _INCOMPLETE
+        self.has_listed_fleet = True
+        return ""
+
+    async def refresh_all_peers(self) -> str:
+        """List the peers, and wait for those that a restarted directory does not know yet. Return an error message, or ""."""
+        deadline = self._now() + _MAX_INCOMPLETE_SECONDS
+        while True:
+            error = await self.refresh_peers() or await self.check_listing()
+            if error != _INCOMPLETE or self._now() > deadline:
+                return error
+            await asyncio.sleep(_TICK_SECONDS)
 
     async def send_to(self, peers: Iterable[Peer], *, share: Share = Share.FLOORS, wants_news: Share | None = None) -> None:
         """Send other sidecars this sidecar's clock, and the records of ``share`` that they lack.
@@ -171,7 +199,7 @@ class Exchange:
         """
         async with asyncio.TaskGroup() as group:
             for index, peer in enumerate([peer for peer in peers if not peer.is_released]):
-                await _wait_for_turn(index)
+                await wait_for_turn(index)
                 group.create_task(self._send(peer, share, wants_news))
 
     async def flush(self) -> None:
@@ -210,6 +238,8 @@ class Exchange:
         source = f"{update.sender.node} ({call.peer})" if call else update.sender.node
         await apply_update(order, update, peer.gaps, lead if lead > SECOND else 0, source)
         self._identify(peer, update.sender.incarnation, update)
+        if update.wants_news and not update.wants_only_floors:
+            peer.asked_at = self._now()
         has_more = False
         if update.wants_news:
             has_more = await self._send_briefly(peer, self._choose_reply(peer, update))
@@ -257,7 +287,9 @@ class Exchange:
 
     async def _request_changes(self, skipped: Collection[Peer]) -> None:
         """Fetch the records that this sidecar has missed while it was away, from any peers but ``skipped``."""
-        await self.refresh_peers()
+        listing_error = await self.refresh_peers()
+        if not listing_error and not self.has_listed_fleet:
+            await self.check_listing()
         started = self._now()
         nearest = [peer for peer in self.peers.list_nearest(self.control, 1) if peer not in skipped]
         await self._request_news(nearest, Share.ALL)
@@ -288,7 +320,9 @@ class Exchange:
         while True:
             seconds = self._listed_at + max(_LIST_SECONDS, self._num_nodes / _NODES_PER_SECOND) - self._now()
             await asyncio.sleep(max(0.0, seconds))
-            await self.refresh_peers()
+            listing_error = await self.refresh_peers()
+            if not listing_error and not self.has_listed_fleet:
+                await self.check_listing()
 
     def _find_peer(self, info: NodeInfo) -> Peer | None:
         """Return the peer sidecar that owns a pool in the directory, or None if the pool is local."""
@@ -460,7 +494,7 @@ class Exchange:
             return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
 
 
-async def _wait_for_turn(num_started: int) -> None:
+async def wait_for_turn(num_started: int) -> None:
     """Wait until another one of many calls may start."""
     if num_started and not num_started % _CALLS_AT_ONCE:
         await asyncio.sleep(_CALLS_AT_ONCE / _CALLS_PER_SECOND)

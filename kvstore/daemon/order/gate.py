@@ -13,7 +13,7 @@ import asyncio
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import repeat
+from itertools import compress, repeat
 from pathlib import Path
 from typing import Protocol
 
@@ -21,6 +21,7 @@ from kvferry.errors import InvalidRequestError, OverloadedError, PeerUnavailable
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.order.exchange import Exchange
+from kvferry.kvstore.daemon.order.holders import Holders
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.disk.index import DiskIndex
@@ -28,6 +29,7 @@ from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated, note_block_size
+from kvferry.kvstore.order.holders import make_listed_key
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import FoundValues, ValueQuery
@@ -88,6 +90,8 @@ class Gate:
         origin: The ID that marks this pool's entries in the logs of puts and deletes, which all of a sidecar's pools share.
         disk: The pool's disk tier. The pool sets it after opening that tier, which needs this gate.
         exchange: Shares ``order`` with peers. It is None outside a sidecar.
+        holders: Tells peers of the changes for which clients wait. It is None outside a sidecar.
+        shares_values: Whether a peer has called about a change to a value, as it does until the pool reports its marker key.
         gates: The gates of all of the sidecar's pools that cache blocks.
         evictions: The tasks that are evicting the values of a ``remove_all`` in the background.
         swept_version: The version of the floors whose dead blocks the sweep has removed from memory.
@@ -98,6 +102,8 @@ class Gate:
         self.origin = next(order.origins)
         self.disk: GatedDisk | None = None
         self.exchange: Exchange | None = None
+        self.holders: Holders | None = None
+        self.shares_values = False
         self.gates = [self]
         self.evictions: set[asyncio.Task[None]] = set()
         self.swept_version = 0
@@ -125,6 +131,40 @@ class Gate:
     def is_swept(self) -> bool:
         """Whether the sweep has applied every floor to the pool's memory."""
         return self.swept_version == self.order.floors.version
+
+    @property
+    def is_log_failing(self) -> bool:
+        """Whether the socket directory lacks some of the sidecar's puts and deletes, as when its file system is full."""
+        storage = self.order.storage
+        return storage is not None and bool(storage.recent.error)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other sidecar can have a copy of a value."""
+        return self.holders is None or self.holders.is_alone
+
+    def choose_listed_key(self) -> BlockKey | None:
+        """Return the marker key that the pool may report once the directory has its values. See ``order.holders``."""
+        store = self.state.store_or_none
+        if store is None or self.is_alone or not (store.has_only_values or self.shares_values):
+            return None
+        is_disk_listed = self.disk is None or self.disk.is_whole
+        return make_listed_key(store.weights) if is_disk_listed else None
+
+    def has_lent_any(self, keys: Sequence[BlockKey]) -> bool:
+        """Return whether a peer has just copied any of these values, apart from those that were deleted since."""
+        order = self.order
+        if not order.loans.find_borrowers(keys):
+            return False
+        return bool(order.loans.find_borrowers([key for key in keys if not self._is_deleted(key)]))
+
+    def list_in_other_pools(self, heads: Sequence[BlockKey]) -> list[BlockKey]:
+        """Return the values that the sidecar's other pools have, apart from the deleted ones."""
+        found: list[BlockKey] = []
+        for gate in self.gates:
+            if gate is not self and gate.state.store_or_none is not None and not gate.state.is_engine_managed:
+                found += compress(heads, gate.probe(heads))
+        return [head for head in found if not self._is_deleted(head)]
 
     def may_have(self, head: BlockKey) -> bool:
         """Return whether an entry that a client stored with ``put_value`` may be on this pool's disk, now or later.
@@ -186,7 +226,7 @@ class Gate:
                 must_save |= self._must_save(head, version, stamp)
         write_stamps(self.state.last_generation.arena, store.layout, stamps)
         order.record(order.puts, changes, self.origin)
-        return must_save
+        return must_save or self.is_log_failing
 
     async def save_put(self) -> None:
         """Wait until the log entry for a client's latest put is durable on disk.
@@ -194,13 +234,23 @@ class Gate:
         The entry marks earlier data under the same key as outdated. If a crash lost it, another rank or sidecar could bring that
         data back.
 
-        If the disk has failed, return at once so that the put can proceed. The entry still goes to the other sidecars, and to a
-        log file in this sidecar's socket directory.
+        If the disk has failed, the log in the socket directory suffices. Raises PeerUnavailableError if that has failed too.
         """
+        if (storage := self.order.storage) is None:
+            return
         disk = self.disk
         has_failed = disk is not None and disk.index() is None and disk.describe_failure()
-        if self.order.storage is not None and not has_failed:
-            self.order.lease.is_stuck = bool(await self.order.storage.save())
+        if not has_failed:
+            self.order.lease.is_stuck = bool(await storage.save())
+        if has_failed or self.order.lease.is_stuck:
+            self.require_logged()
+
+    def require_logged(self) -> None:
+        """Raise PeerUnavailableError unless the log in the socket directory has all of the sidecar's latest puts and deletes."""
+        storage = self.order.storage
+        if storage is not None and (why := storage.recent.retry()):
+            where = Where(peer=str(self.state.address))
+            raise PeerUnavailableError("the put cannot be recorded", where=where, why=why, hint="Free some space, and retry.")
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
         """Update and return the timestamps before which a client's key-value entry on disk may be stale.
@@ -435,6 +485,9 @@ class Gate:
                 # Otherwise a later read from the local disk would use the time of the disk write, and the entry would look newer
                 # than it is.
                 write_stamp(self.state.last_generation.arena, store.layout, block, UNKNOWN_STAMP)
+
+    def _is_deleted(self, head: BlockKey) -> bool:
+        return self.order.deletes.find(head) > self.order.puts.find(head)
 
     def _read_versions(self, store: Store, heads: Sequence[BlockKey]) -> Iterable[tuple[BlockKey, BlockId, Version | None]]:
         """Return each of ``heads`` that is in memory, with its block and its version."""

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from dataclasses import dataclass, field
 
 from kvferry.errors import KvferryError, ProtocolError
+from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.order.updates import Sent, Share
+from kvferry.kvstore.order.holders import may_share_values
 from kvferry.kvstore.order.neighbors import Health, Rings
 from kvferry.node import NodeInfo
+from kvferry.types import Incarnation, NodeAddress
 
 HEARTBEAT_SECONDS = 2.0
 """How often a sidecar calls the neighbors that it has chosen, even without news, to notice when it is cut off from them."""
@@ -17,6 +21,7 @@ HEARTBEAT_SECONDS = 2.0
 _MAX_PEERS = 4096
 _RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 60.0
+_ANNOUNCING_SECONDS = 1.0  # A new pool is in the directory by then.
 
 
 @dataclass(eq=False, slots=True)
@@ -26,6 +31,10 @@ class Peer:
     Attributes:
         seen_at: When it last called, responded or appeared in the cluster directory.
         pools: Its KV pools, as the cluster directory last listed them.
+        known_pools: Also those that its process has had in an earlier listing, because a directory can lose entries.
+        listed_at: When the directory last listed it.
+        asked_at: When it last asked for changes, as it does when its first client attaches.
+        has_departed: Whether a delete has found it neither responding nor in the directory.
         error: Why the last RPC to it failed, if it did.
         is_met: Whether its current process has responded.
         relays: Whether it passes every record on, as releases after 0.7 do. None if that is unknown.
@@ -43,6 +52,10 @@ class Peer:
     seen_at: float
     incarnation: str = ""
     pools: list[NodeInfo] = field(default_factory=list)
+    known_pools: dict[NodeAddress, NodeInfo] = field(default_factory=dict)
+    listed_at: float = -math.inf
+    asked_at: float = -math.inf
+    has_departed: bool = False
     error: KvferryError | None = None
     responded_at: float = -math.inf
     failing_since: float = 0.0
@@ -70,6 +83,31 @@ class Peer:
             return Share.ALL
         return Share.FLOORS if self.relays else Share.OWN
 
+    @property
+    def is_gone(self) -> bool:
+        """Whether it has departed, and has shown no sign of life since."""
+        return self.has_departed and self.error is not None and not self.pools
+
+    def note_listing(self, pools: list[NodeInfo], now: float) -> None:
+        self.pools = pools
+        if pools:
+            running = {info.address.incarnation for info in pools}
+            known = {address: info for address, info in self.known_pools.items() if address.incarnation in running}
+            self.known_pools = known | {info.address: info for info in pools}
+            self.listed_at = now
+            self.has_departed = False
+
+    def list_incarnations(self) -> set[Incarnation]:
+        """Return the IDs of the processes that have lately run at its address."""
+        return {Incarnation(self.incarnation), *(address.incarnation for address in self.known_pools)}
+
+    def may_have_unlisted(self, fingerprint: Fingerprint, listed: Container[NodeAddress]) -> bool:
+        """Return whether it may have values of ``fingerprint`` outside the pools that the directory has fully ``listed``."""
+        stores = [address for address, info in self.known_pools.items() if may_share_values(info, fingerprint)]
+        if stores:
+            return any(address not in listed for address in stores)
+        return self.listed_at <= self.asked_at + _ANNOUNCING_SECONDS
+
     def judge_health(self, now: float) -> Health:
         if self.error or self.cannot_call:
             return Health.FAILING
@@ -80,6 +118,7 @@ class Peer:
     def note_failure(self, error: KvferryError, now: float) -> None:
         if self.error is None:
             self.failing_since = now
+            self.has_departed = False
         self.error = error
         pause = (now - self.seen_at) / 30
         if self.share is Share.FLOORS:  # Its neighbors will bring it up to date.

@@ -20,6 +20,7 @@ from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Ch
 from kvferry.kvstore.order.files import RecentChanges
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, FollowedLogs, PutLease
+from kvferry.kvstore.order.loans import Loans
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.kvstore.order.watermarks import Watermark, Watermarks
@@ -46,6 +47,7 @@ class OrderStorage(Protocol):
     def describe_failure(self, directories: Sequence[Path]) -> str: ...
     def hurry(self) -> None: ...
     async def save(self) -> str: ...
+    async def save_deletes(self) -> str: ...
 
 
 class Order:
@@ -64,6 +66,7 @@ class Order:
         log_id: The ID by which peers recognize these logs across restarts. It is the time of the first insertion, or 0 before
             that.
         watermarks: How far each sidecar's changes have been passed on to this one.
+        loans: The values that other sidecars have just copied from this one.
         version: A counter that rises whenever this state changes.
         last_recorded: The timestamp of the latest put or delete that this process has made.
         lost_until: The timestamp up to which a crash may have lost the records of this sidecar's puts.
@@ -90,6 +93,7 @@ class Order:
         self.log_id = 0
         self.followed = FollowedLogs()
         self.watermarks = Watermarks()
+        self.loans = Loans(clock.now)
         self.lease = PutLease()
         self.last_recorded = 0
         self.lost_until = 0
@@ -169,9 +173,14 @@ class Order:
         ``head`` is the key of the entry's first block, and ``stamp`` is the time of that put. Nothing is recorded if a put or
         delete of the entry with the same or a later timestamp is already known.
         """
+        self.note_change(self.puts, head, stamp)
+
+    def note_change(self, log: ChangeLog, head: BlockKey, stamp: int) -> None:
+        """Record a peer's put or delete that has arrived ahead of its turn, and so says nothing about that peer's others."""
         if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
-            log = self.puts if stamp > self._get_late_limit(self.puts) else self.late
+            if stamp <= self._get_late_limit(log):
+                log = self.late
             log.append(head, stamp, FROM_PEER)
             self.log_id = self.log_id or self.clock.stamp()
             self.notify()

@@ -184,9 +184,22 @@ class Storage:
     async def save(self) -> str:
         """Wait until the log of all puts, deletes and erases so far is durable on at least one disk.
 
-        Return an error message if that fails or times out. Return "" on success, or if the sidecar has no disk.
+        Without a disk, the socket directory must have them. Return an error message if that fails or times out, or else "".
         """
-        ends = [each.end for each in self._order.logs]
+        return await self._save([each.end for each in self._order.logs])
+
+    async def save_deletes(self) -> str:
+        """Do :meth:`save` without waiting for the puts."""
+        return await self._save([0, self._order.deletes.end])
+
+    def describe_unsaved_floors(self) -> str:
+        """Return why a restart would forget the latest erase, or "" if it is saved or still being saved."""
+        copies = [copy for copy in self._copies.values() if copy.is_ours] or [self._local]
+        if all(copy.error and copy.floors_version < self._order.floors.version for copy in copies):
+            return f"{copies[0].directory}: {copies[0].error}"
+        return ""
+
+    async def _save(self, ends: Sequence[int]) -> str:
         version = self._order.floors.version
         disks = [copy for copy in self._copies.values() if copy.is_ours]
 
@@ -199,22 +212,26 @@ class Storage:
             return any(map(has_all, disks)) or all(copy.error for copy in disks)
 
         if not disks and is_settled():
+            return self.recent.retry()
+        if self._local.floors_version >= version and any(map(has_all, disks)):
             return ""
         for copy in disks:
             copy.error = ""
         self.hurry()
         await self._wait_until(is_settled, _WAIT_SECONDS)
-        if not disks or any(map(has_all, disks)):
+        if not disks:
+            return self.recent.retry()
+        if any(map(has_all, disks)):
             return ""
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
     async def save_removal(self, floor: Floor) -> str:
         """Do :meth:`save` for the floor of a remove_all. Without a disk, it only has to outlast this process."""
         if floor.kept or self._disk_dir is not None or self._copies:
-            return await self.save()
+            return await self.save() or self.describe_unsaved_floors()
         self.recent.add([files.encode_removal(floor)], is_delete=True)
         asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self.hurry)
-        return ""
+        return self.recent.error
 
     async def save_last(self, swept_version: int) -> None:
         """Save the sidecar's history of puts, deletes and erases to disk one last time, at a clean shutdown.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, count
@@ -106,7 +106,8 @@ class ReadServer:
         is_busy = self.pushes.num_in_flight >= _BUSY_TRANSFERS
         self._readers.append(ticket.target)
         try:
-            num_stored, report = await self._send(send, None if pull.heads else self.disk)
+            with self._note_loan(send):
+                num_stored, report = await self._send(send, None if pull.heads else self.disk)
         finally:
             self._readers.remove(ticket.target)
         if report is None:
@@ -116,6 +117,21 @@ class ReadServer:
                 asyncio.get_running_loop(), partial(self.replicator.note_read, ticket, keys, is_busy=is_busy)
             )
         return PullAnswer(num_found, chosen, report)
+
+    def _note_loan(self, send: _Send) -> contextlib.AbstractContextManager[None]:
+        """Remember the reader of any values among the blocks, so that a delete finds its copies before the directory does."""
+        heads: Collection[BlockKey] = set(send.pull.heads).intersection(send.keys)
+        first = send.keys[0]
+        # A block on disk does not show whether it starts a value.
+        if not heads and (self.gate.read_version(first) is not None or self._is_root_only_on_disk(first)):
+            heads = (first,)
+        reader = send.ticket.target.incarnation
+        if not heads or reader == self.state.address.incarnation:
+            return contextlib.nullcontext()
+        return self.gate.order.loans.lend(reader, heads)
+
+    def _is_root_only_on_disk(self, key: BlockKey) -> bool:
+        return self.disk is not None and self.disk.may_have(key) and not self.state.last_generation.store.count_prefix((key,))
 
     def _require_servable(self, ticket: Ticket, store: Store) -> None:
         where = Where(stage=Stage.PREFILL, peer=str(self.state.address))

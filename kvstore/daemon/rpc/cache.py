@@ -120,7 +120,7 @@ class CacheServices:
         self._sweeper = Sweeper(node.state, node.gate, node.disk)
         self.keeper = Keeper(node.disk, state=node.state) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.state.store_or_none
-        self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes)
+        self.reporter = Reporter(directory, node.address, get_contents, node.pending_writes, node.gate)
         writes = Writes(
             state=node.state,
             holds=node.holds,
@@ -169,6 +169,7 @@ class CacheServices:
             (api.PROBE_BLOCKS, self._probe_blocks),
             (api.DELETE_BLOCKS, lambda keys, _: node.deleter.delete_durably(keys)),
             (api.DELETE_VALUES, Shortcut(node.deleter.delete_values, answer=node.deleter.answer_delete)),
+            (api.AWAIT_HOLDERS, lambda request, _: _acknowledge(node.deleter.await_holders(request))),
             (api.LIST_VALUES, lambda request, _: list_values(request, node.deleter, directory)),
             (api.LEASE_VALUES, Shortcut(value_reads.read, value_reads.try_read, value_reads.answer_lookup)),
             (api.RESERVE_VALUES, Shortcut(writes.reserve_values, writes.try_reserve_values, answer_put)),

@@ -14,7 +14,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
+from kvferry.kvstore.order.messages import AwaitHolders, RemovedValues, RemoveValues
 from kvferry.kvstore.value_batches import MAX_VALUES, DeleteValues
 from kvferry.kvstore.value_heads import ListedValues, ListValues, count_blocks
 from kvferry.proto.codec import api, rpc
@@ -92,11 +92,16 @@ class Values:
         await self._wait_for_disk(attachment)
         calls = self._make_calls(attachment, retention)
         kept: dict[BlockKey, int] = {}
+        replaced: list[BlockKey] = []
         while pending := await calls.write(pending, key_salt):
             if keeps_old:
                 kept |= await self._make_calls(attachment, 0.0).read([value.head for value in pending], None)
                 pending = [value for value in pending if value.head not in kept]
             await _remove(attachment, [value.head for value in pending], is_strict=False)
+            replaced += [value.head for value in pending]
+            replaced += [BlockKey(value.alias) for value in pending if value.alias]
+        if replaced:
+            await _await_holders(attachment, tuple(dict.fromkeys(replaced)), is_delete=False)
         return list(kept)
 
     def list_new(
@@ -268,7 +273,7 @@ def _index_heads(heads: Sequence[BlockKey]) -> dict[BlockKey, list[int]]:
 
 
 async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
-    """Call a sidecar RPC, and retry on OverloadedError, which the sidecar returns while it waits for its disk."""
+    """Call a sidecar RPC, and retry on OverloadedError, which the sidecar returns while it waits for its disk or its peers."""
     while True:
         try:
             return await attachment.ask(method, request)
@@ -277,7 +282,7 @@ async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], re
 
 
 async def _delete_batch(attachment: Attachment, heads: tuple[BlockKey, ...]) -> Sequence[int]:
-    """Delete values durably, and return whether the sidecar had each."""
+    """Delete values durably and from their other holders, and return whether the sidecar had each."""
     found: Sequence[int]
     if attachment.attached.batches_values:
         deleted = await attachment.ask(api.DELETE_VALUES, DeleteValues(tuple(heads)))
@@ -287,7 +292,15 @@ async def _delete_batch(attachment: Attachment, heads: tuple[BlockKey, ...]) -> 
     else:
         found = await probe(attachment, heads)
     await _remove(attachment, heads, is_strict=True)
+    await _await_holders(attachment, heads, is_delete=True)
     return found
+
+
+async def _await_holders(attachment: Attachment, heads: tuple[BlockKey, ...], *, is_delete: bool) -> None:
+    """Wait until the other sidecars have dropped the old versions of values. Raises PeerUnavailableError if one has not."""
+    for first in range(0, len(heads), MAX_VALUES):
+        request = AwaitHolders(secrets.token_hex(8), heads[first : first + MAX_VALUES], is_delete)
+        await _call_with_retries(attachment, api.AWAIT_HOLDERS, request)
 
 
 async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:

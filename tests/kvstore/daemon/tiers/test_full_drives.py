@@ -8,7 +8,10 @@ import pytest
 
 from kvferry import Client
 from kvferry.errors import PeerUnavailableError
+from kvferry.kvstore.order.floors import Scope
+from kvferry.kvstore.order.messages import Erase
 from kvferry.kvstore.order.spare import SPARE_FILE
+from kvferry.proto.codec import api
 from tests.workers.conftest import wait_until
 
 PAGE = 4096
@@ -80,13 +83,48 @@ def test_values_are_deleted_although_the_tier_has_never_fitted_on_its_drive(driv
         assert "needs" in sidecar.status("store0").disk_error
 
 
-def test_delete_fails_while_a_tier_that_no_longer_fits_has_the_value(drive, start_sidecar):
+def test_delete_removes_a_value_from_a_tier_that_no_longer_fits(drive, start_sidecar):
     sidecar = start_sidecar(disk_dir=drive.path, disk_bytes="1MiB")
     with connect(sidecar) as client:
-        client.put_value("key", b"value")
+        client.put_values(["first", "second", "kept"], [b"value"] * 3)
     sidecar.stop()
-    with connect(start_sidecar(disk_dir=drive.path)) as client, pytest.raises(PeerUnavailableError):
-        client.delete_value("key")
+    too_large = start_sidecar(disk_dir=drive.path)
+    with connect(too_large) as client:
+        client.delete_value("first")
+        client.delete_values(["second", "absent"])
+        assert "needs" in too_large.status("store0").disk_error
+    too_large.stop()
+    (drive.path / "order.log").unlink()  # The log alone would hide the values.
+    with connect(start_sidecar(disk_dir=drive.path, disk_bytes="1MiB")) as client:
+        assert client.get_values(["first", "second", "kept"]) == [None, None, b"value"]
+
+
+def test_sidecar_without_a_disk_fails_the_calls_that_its_full_socket_directory_cannot_record(start_sidecar, monkeypatch):
+    def write(fd, data, offset, pwrite=os.pwrite):
+        if Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(sidecar.path):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pwrite(fd, data, offset)
+
+    sidecar = start_sidecar()
+    with connect(sidecar) as client:
+        client.put_values(["deleted", "replaced"], [b"old"] * 2)
+        calls = (
+            lambda: client.delete_value("deleted"),
+            lambda: client.put_value("replaced", b"new"),
+            lambda: client.put_value("added", b"new"),
+        )
+        for call in calls:
+            with monkeypatch.context() as patch:
+                patch.setattr(os, "pwrite", write)
+                with pytest.raises(PeerUnavailableError, match="No space left"):
+                    call()
+            call()
+        assert client.get_values(["deleted", "replaced", "added"]) == [None, b"new", b"new"]
+
+        monkeypatch.setattr(os, "pwrite", write)
+        [record] = [each for each in sidecar.call(api.ERASE, Erase(Scope())).tiers if each.problem]
+        assert not record.is_done
+        assert "No space left" in record.problem
 
 
 def test_deletes_are_recorded_on_a_full_drive_until_its_spare_space_is_gone_and_then_status_warns(drive, start_sidecar):
