@@ -31,6 +31,7 @@ _SCENARIOS = {
     "hybrid": (HybridWorld, draw_hybrid_plan),
     "fleet": (FleetWorld, draw_fleet_plan),
     "absence": (FleetWorld, partial(draw_fleet_plan, forced=("absence", "floods"))),
+    "last_changes": (FleetWorld, partial(draw_fleet_plan, forced=("last_changes",))),
     "erase_crashes": (FleetWorld, partial(draw_fleet_plan, forced=("erase", "erase_crashes"))),
 }
 

@@ -6,6 +6,7 @@ import errno
 import fcntl
 import importlib
 import io
+import math
 import os
 from collections import defaultdict
 from contextlib import suppress
@@ -25,14 +26,19 @@ _REAL = SimpleNamespace(**vars(os), io_open=io.open)
 
 @dataclass(eq=False)
 class Drive:
-    """``fault`` is "", "fail", "read_only", "stall", "hang", "slow_open" or "fill_up". A hang lasts for a whole round."""
+    """``fault`` is "", "fail", "read_only", "stall", "hang", "slow_open" or "fill_up". A hang lasts for a whole round.
+
+    Files can grow by ``free_bytes`` in total.
+    """
 
     path: Path
     fault: str = ""
+    free_bytes: float = math.inf
     waiting: list = field(default_factory=list)
 
     def repair(self):
         self.fault = ""
+        self.free_bytes = math.inf
         while self.waiting:
             self.waiting.pop(0)()
 
@@ -145,6 +151,7 @@ class FileSystem:
         self._wait(drive, writes=True)
         if len(data) > _SECTOR_BYTES and offset and self._random.random() < 0.1:
             data = data[: self._random.randrange(_SECTOR_BYTES, len(data), _SECTOR_BYTES)]
+        self._resize(fd, max(offset + len(data), _REAL.fstat(fd).st_size))
         if offset or not path.endswith("index"):  # The header is written once, together with the file's metadata.
             self._unsynced[path].append((offset, _REAL.pread(fd, len(data), offset)))
         return _REAL.pwrite(fd, data, offset)
@@ -158,12 +165,23 @@ class FileSystem:
     def _ftruncate_file(self, fd, size):
         if fd in self._open:
             self._wait(self._open[fd][0], writes=True)
+            self._resize(fd, size)
         _REAL.ftruncate(fd, size)
 
     def _posix_fallocate_file(self, fd, offset, size):
         """Extend a file without allocating its pages, most of which a run never writes."""
         if _REAL.fstat(fd).st_size < offset + size:
+            if fd in self._open:
+                self._resize(fd, offset + size)
             _REAL.ftruncate(fd, offset + size)
+
+    def _resize(self, fd, size):
+        """Account for a file's new size. Raises OSError if its drive has no room."""
+        drive = self._open[fd][0]
+        growth = size - _REAL.fstat(fd).st_size
+        if growth > drive.free_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        drive.free_bytes -= growth
 
     def _fstatvfs_file(self, fd):
         """Report a full drive as short of space even for files that exist, as if --disk-bytes had been raised."""

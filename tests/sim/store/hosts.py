@@ -30,6 +30,7 @@ class Host:
         self.name = name
         self.drives = [machine.files.get_drive(f"{name}{rank}") for rank in range(plan.num_drives if plan.drive_blocks else 0)]
         self.socket_dir = machine.root / f"run-{name}"
+        self.socket_drive = machine.files.get_drive(self.socket_dir.name)
         self.clients = []
         self.process = None
         self.sidecar = None

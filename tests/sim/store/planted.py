@@ -152,6 +152,10 @@ SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
 SCENARIO_OF_BUG["joint_write_waits_for_ever"] = "joint"
 SCENARIO_OF_BUG["holder_lends_after_missing_changes"] = "absence"
 SCENARIO_OF_BUG["sidecar_serves_before_it_catches_up"] = "absence"
+SCENARIO_OF_BUG["changes_do_not_wait_for_holders"] = "last_changes"
+SCENARIO_OF_BUG["lender_forgets_its_borrowers"] = "last_changes"
+SCENARIO_OF_BUG["restarted_directory_is_trusted"] = "last_changes"
+SCENARIO_OF_BUG["full_socket_directory_is_ignored"] = "last_changes"
 SCENARIO_OF_BUG["tails_are_not_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["only_full_runs_are_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["eviction_leaves_tails_in_the_bucket"] = "hybrid"
@@ -176,6 +180,28 @@ async def eviction_leaves_tails_in_the_bucket(list_dependents, search, key):
 @_replaces("kvstore.daemon.order.gate.Gate.record_deletes", "stale value")
 def delete_is_local(*_):
     pass
+
+
+@_replaces("kvstore.daemon.order.holders.Holders.tell", "stale value.*at its return")
+async def changes_do_not_wait_for_holders(*_):
+    return False
+
+
+@_replaces("kvstore.order.loans.Loans.find_borrowers", "stale value.*at its return")
+def lender_forgets_its_borrowers(*_):
+    return set()
+
+
+@_replaces("kvstore.daemon.order.peers.Peer.may_have_unlisted", "stale value.*at its return")
+def restarted_directory_is_trusted(*_):
+    return False
+
+
+@_replaces("kvstore.order.files.RecentChanges.retry", "stale value.*rule 1")
+def full_socket_directory_is_ignored(retry, recent):
+    retry(recent)
+    recent.error = ""
+    return ""
 
 
 @_replaces("kvstore.daemon.order.gate.Gate.stamp_puts", "stale value|needless miss")

@@ -35,6 +35,7 @@ class Calls:
     async def put(self, client, item, num_blocks=None):
         """Put a new version of a value, or a chain or its first half."""
         random = self._world.random
+        reachable = set()
         if item.tags:
             is_stored = True
             write = self._contract.begin("add", client.host.name, [item])
@@ -43,6 +44,8 @@ class Calls:
         else:
             dead = self._contract.find_dead(item, client.place)
             is_stored = client.put_kind == "put" or all(each in dead for each in item.writes if each.tags)
+            if client.put_kind == "put" and self._copies.find_local(item, client)[0] and not self._may_have_bad_drives:
+                reachable = self._world.list_reachable_places(client.host)
             write = self._contract.begin(client.put_kind, client.host.name, [item])
             write.tags = self.make_tags(num_blocks or random.choice(_VALUE_BLOCKS))
             write.data = fill_blocks(write.tags).tobytes()[VALUE_HEADER_BYTES : -random.randrange(1, BLOCK_BYTES // 2)]
@@ -56,15 +59,19 @@ class Calls:
             return
         for each in writes:
             self._contract.acknowledge(each)
+        if item.writes[-1] is write:  # A later change may have removed the value that this was to replace.
+            self._note_awaited(write, client, reachable)
         if is_stored:
             self._copies.add(write, client)
 
     async def delete(self, client, item):
+        reachable = self._world.list_reachable_places(client.host)
         write = self._contract.begin("delete", client.host.name, [item, *self._list_other_formats(item)])
         if await self._call(f"delete {item}", client.delete(item.name)) is _FAILED:
             self.failed.append((client, self.delete, item))
         else:
             self._contract.acknowledge(write)
+            self._note_awaited(write, client, reachable)
 
     async def remove_all(self, client, item):
         """Remove the values of the tenant of ``item``, whatever block size they were stored with."""
@@ -100,6 +107,16 @@ class Calls:
             world.violate(f"needless miss: {item} has {num_expected} blocks {where}, but {num_hits} hit on {client.place}")
         elif version is not None and version not in live and (num_local or not live[0].may_be_unknown_to(client.host.name)):
             world.violate(f"stale value: {client.place} returns {item} from {version} in spite of {live[0]}, which is {where}")
+
+    @property
+    def _may_have_bad_drives(self):
+        return not self._world.is_calm and "fail_drive" in self._world.plan.events
+
+    def _note_awaited(self, write, client, reachable):
+        """Record that a call has returned, which had to wait for the pools ``reachable`` unless a fault has struck since."""
+        if reachable == self._world.list_reachable_places(client.host):
+            write.awaited = reachable
+            write.is_unsaved = self._may_have_bad_drives
 
     def _list_other_formats(self, item):
         """Return the same key under other values of ``value_block_bytes``. The values of two models are unrelated."""

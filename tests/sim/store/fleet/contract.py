@@ -1,7 +1,8 @@
 """Says which data is dead, from the history of calls alone. It asks the product nothing.
 
 1. A sidecar never returns anything older than a put or delete that it has acknowledged.
-2. A replace or delete reaches every holder that is up within seconds.
+2. A delete, or a put that replaces a value which its sidecar has, returns only when the reachable holders have dropped the old
+   one. Any other put reaches them within seconds, and until then, other sidecars' changes need not wait for its holder.
 3. ``remove_all`` and an erase record a floor that covers the fleet. A sidecar that was away catches up.
 4. A call that could not do all that has done the rest, and can be repeated.
 
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field
 
 _LATENCY_SECONDS = 0.01
 _SYNC_SECONDS = 1.5
+_REPORT_SECONDS = 1.5
 _LEASE_SECONDS = 3.0
 
 
@@ -43,6 +45,9 @@ class Write:
         older: The writes that are certainly older.
         has_failed_drive: Its sidecar may have been unable to save it.
         reached: The pools that must have dropped what it replaces, by rule 2.
+        awaited: The pools that had to drop ``outdated`` before it returned, by rule 2.
+        is_unsaved: A holder's drive may have been unable to record that.
+        was_copied: Another sidecar has read it.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
         has_left_log: Later puts have pushed it out of the change logs.
         is_forgotten: It left the change logs while a holder was away.
@@ -58,6 +63,10 @@ class Write:
     older: set[Write] = field(default_factory=set)
     has_failed_drive: bool = False
     reached: set = field(default_factory=set)
+    awaited: set = field(default_factory=set)
+    outdated: set[Write] = field(default_factory=set)
+    is_unsaved: bool = False
+    was_copied: bool = False
     is_doubtful: bool = False
     has_left_log: bool = False
     is_forgotten: bool = False
@@ -102,6 +111,9 @@ class Contract:
                 write.older.add(earlier)
         for each in (host, *contacts):
             write.older |= self._known[each]
+        for earlier in write.older:
+            if earlier.was_copied or earlier.ended_at + _REPORT_SECONDS < write.started_at or earlier in self._spreading[host]:
+                write.outdated.add(earlier)
         self._writes.append(write)
         for item in items:
             item.writes.append(write)
@@ -126,6 +138,7 @@ class Contract:
     def observe(self, write, host):
         """Record that a write has taken effect on a host."""
         write.ended_at = min(write.ended_at, self._get_time())
+        write.was_copied |= bool(write.tags) and host != write.host
         self._known[host].add(write)
 
     def settle(self, places):
@@ -151,15 +164,21 @@ class Contract:
         for write in self._writes:
             if place not in write.reached:
                 write.reached.clear()
+            if place not in write.awaited:
+                write.awaited.clear()
 
-    def end_sidecar(self, host, *, has_disk):
+    def end_sidecar(self, host, *, has_disk, has_socket_dir=False):
+        for write in self._writes:
+            if write.is_unsaved:
+                write.awaited.clear()
         self._in_contact.discard(host)
         self._spreading[host].clear()
         self._partly_done[host].clear()
         self._known[host] = {each for each in self._known[host] if each.host == host or each.is_floor}
         if not has_disk:
             self._known[host].clear()
-            self._binding[host].clear()
+            logged = {each for each in self._binding[host] if each.host == host and each.kind in ("put", "delete")}
+            self._binding[host] = logged if has_socket_dir else set()
 
     def lose_socket_dir(self, host, killed_at):
         """Record that a sidecar may have lost its last puts. They still bind it, unless a drive had failed.
@@ -210,6 +229,8 @@ class Contract:
         """Return the writes that a read which begins now must not return, each with the reason."""
         dead = {}
         for write in item.writes:
+            if place in write.awaited:
+                dead.update(dict.fromkeys(write.outdated, f"{write} (rule 2, at its return)"))
             if write in self._binding[place.host]:
                 rule = 3 if write.is_floor else 1
             elif write in self._partly_done[place.host]:

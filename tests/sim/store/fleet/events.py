@@ -28,7 +28,7 @@ class Events:
         if hosts := [each for each in world.hosts if each.is_up]:
             host = self._random.choice(hosts)
             world.log(f"event: {name} on {host.name}")
-            if name in FAULTS:
+            if name in (*FAULTS, "fill_file_system"):
                 world.is_calm = False
             await getattr(self, name)(host)
 
@@ -37,7 +37,7 @@ class Events:
             process.steps_left = None
             process.go_on()
         for host in self._world.hosts:
-            for drive in host.drives:
+            for drive in (*host.drives, host.socket_drive):
                 drive.repair()
         self._machine.net.isolated.clear()
         self._machine.directory.unreachable_from.clear()
@@ -161,6 +161,12 @@ class Events:
             if self._random.random() < 0.6:  # The sidecar notices the fault before the next change.
                 await self._world.traffic.put_filler(host, 1)
                 await asyncio.sleep(_NOTICE_SECONDS)
+
+    async def fill_file_system(self, host):
+        """Let other programs take all free space on a host's drives, in its socket directory, or in both."""
+        for drive in self._random.choice((host.drives, [host.socket_drive], [*host.drives, host.socket_drive])):
+            self._world.log(f"{drive.path} is full")
+            drive.free_bytes = 0
 
     async def damage(self, host):
         host.is_disk_suspect = True

@@ -100,10 +100,18 @@ def draw_fleet_plan(seed, *, forced=()):
     }
     features = {name for name, odd in odds.items() if random.random() < odd}
     # Clients name their blocks, so sidecars report every key, unless they take the pools for SGLang's.
-    for name, odd in (("sglang_keys", 0.7), ("full_directory", 0.15)):
+    later_odds = {
+        "sglang_keys": 0.7,
+        "full_directory": 0.15,
+        "last_changes": 0.5,
+        "restarting_directory": 0.4,
+        "full_file_systems": 0.3,
+    }
+    for name, odd in later_odds.items():
         if Random(f"{name} {seed}").random() < odd:
             features.add(name)
     operations = OPERATIONS + CHAIN_OPERATIONS if pool in _CHAIN_POOLS else OPERATIONS
+    fills = ("fill_file_system",) * ("full_file_systems" in features)
     return FleetPlan(
         seed=seed,
         pool=pool,
@@ -113,5 +121,5 @@ def draw_fleet_plan(seed, *, forced=()):
         io_seconds=random.choice((1e-4, 1e-3, 1e-2)),
         max_skew_seconds=random.choice((0.0, 0.0, 4.0, 7200.0)),
         features=frozenset({"peer", *features, *forced}),
-        events=(*random.sample(operations, 2), *random.sample(FAULTS, random.choice((0, 1, 2, 2)))),
+        events=(*random.sample(operations, 2), *random.sample(FAULTS, random.choice((0, 1, 2, 2))), *fills),
     )

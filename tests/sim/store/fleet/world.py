@@ -16,6 +16,7 @@ from tests.sim.store.fleet.erase_crashes import crash_during_erase
 from tests.sim.store.fleet.erasing import check_scrubbed, erase_under_faults
 from tests.sim.store.fleet.events import Events
 from tests.sim.store.fleet.full_directory import fill_directory, make_room
+from tests.sim.store.fleet.last_changes import change_and_crash
 from tests.sim.store.fleet.members import FleetClient, FleetHost, MooncakeProgram, Place
 from tests.sim.store.fleet.new_items import check_new_item_is_found
 from tests.sim.store.fleet.plan import ROOMY_BLOCKS
@@ -37,6 +38,7 @@ class FleetWorld(Run):
         self.is_directory_whole = True
         self.contract = Contract(self.loop.time, plan.max_skew_seconds)
         self._places = set()
+        self._opening = set()  # the pools whose clients are attaching
         self._settled = set()  # the processes of the sidecars that have had time to find each other
 
     def run(self):
@@ -63,6 +65,14 @@ class FleetWorld(Run):
             hosts = [each for each in hosts if each.process in self._settled]
         return [each.name for each in hosts if each is not host] if host in hosts else []
 
+    def list_reachable_places(self, host):
+        """Return the open pools if ``host`` can find and reach every running sidecar, and otherwise none."""
+        hosts = [each for each in self.hosts if each.is_up]
+        is_findable = not self.machine.directory.unreachable_from or all(each.process in self._settled for each in hosts)
+        if host not in hosts or not is_findable or any(each.is_disturbed for each in hosts):
+            return set()
+        return {place for each in hosts for place in each.list_places() if place not in self._opening}
+
     async def start(self, hosts):
         """Start whatever does not run on these hosts, and wait for their clients to attach."""
         started = [each for each in hosts if not each.is_up]
@@ -72,12 +82,14 @@ class FleetWorld(Run):
             self._start_clients(host)
         await asyncio.sleep(0.01)
         clients = [each for each in self.list_clients() if each.host in hosts]
+        self._opening = {each.place for each in clients}
         # A starting sidecar waits 2 s for a throttled bucket, which is as long as four tries take.
         if not await self.attach(clients, 6 if self.is_calm else 4):
             if self.is_calm:
                 self.violate("stuck: a client cannot attach although no fault is in effect")
             for host in hosts:
                 host.is_disturbed = True
+        self._opening = set()
         for host in started if self.is_calm else ():
             self.contract.catch_up(host.name, set(self.list_contacts(host)) - {each.name for each in started})
 
@@ -85,7 +97,7 @@ class FleetWorld(Run):
         self.copies = Copies(self.hosts, self.machine.bucket)
         self.calls = Calls(self)
         self.traffic = Traffic(self)
-        self._events = Events(self)
+        self.events = Events(self)
         self._draw_items()
         for name in "ABC"[: self.plan.num_hosts]:
             has_disk = "diskless_hosts" not in self.plan.features or self.random.random() < 0.4
@@ -109,7 +121,7 @@ class FleetWorld(Run):
             await self._audit(share=random.choice((0.0, 0.5, 1.0)))
         await fill_directory(self)
         if "absence" in self.plan.features:  # A holder misses the changes.
-            await self._events.strike("stop")
+            await self.events.strike("stop")
         else:
             await self._strike(random.choice((0, 1, 1, 1, 2)))
         if not any(each.is_up for each in self.hosts):
@@ -125,23 +137,24 @@ class FleetWorld(Run):
             await self.traffic.repeat_failed()
         await self.traffic.read_all(share=random.choice((0.0, 0.6)))
         await self._strike(random.choice((0, 1, 1, 2)))
+        await change_and_crash(self)
         await crash_during_erase(self)
         await self._recover()
         await self._audit()
 
     async def _strike(self, num_events):
         for name in self.random.choices(self.plan.events, k=num_events):
-            await self._events.strike(name)
+            await self.events.strike(name)
             if self.is_calm and self.random.random() < (0.6 if name == "drain" else 0.1):
                 await self._audit()
 
     async def _recover(self):
         """End all faults, bring back all hosts, and repeat the calls that failed. Some clients read at once."""
-        self._events.end_faults()
+        self.events.end_faults()
         self.contract.end_faults()
         await make_room(self)
         if self.random.random() < (0.25 if self.is_calm else 0.8):
-            await self._events.strike("empty_directory")
+            await self.events.strike("empty_directory")
         if absent := [each for each in self.hosts if not each.is_up]:
             await self.start(absent)
             await self.traffic.read_all(share=self.random.choice((0.0, 1.0, 1.0)))
@@ -196,7 +209,8 @@ class FleetWorld(Run):
                 host.clients.pop().process.kill()
         if not host.socket_dir.exists() and host.drives:
             self.contract.lose_socket_dir(host.name, host.killed_at)
-        self.contract.end_sidecar(host.name, has_disk=bool(host.drives))  # Only now, because responses outlive their sidecar.
+        # Only now, because responses outlive their sidecar.
+        self.contract.end_sidecar(host.name, has_disk=bool(host.drives), has_socket_dir=host.socket_dir.exists())
         if settings.drive_blocks < ROOMY_BLOCKS:
             self.copies.lose_disk(host)
         self.log(f"{host.name} starts with {settings}")
