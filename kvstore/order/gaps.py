@@ -9,13 +9,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
-from kvferry.kvstore.order.changes import ChangeLog
+from kvferry.keys import BlockKey
+from kvferry.kvstore.order.changes import FROM_PEER, ChangeLog
 from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND, UNKNOWN_STAMP
 from kvferry.kvstore.value_heads import Version
 
 _LEASE = 3 * SECOND
 _RENEWAL_MARGIN = 2 * SECOND
 _MAX_IDLE = 10 * SECOND
+_MAX_VOUCHED = 1 << 19
 MAX_FOLLOWED_LOGS = 4096
 
 
@@ -78,6 +80,26 @@ def note_block_size(disk_gaps: Mapping[str, DiskGaps], opened: str) -> None:
     for name, gaps in disk_gaps.items():
         if name != opened and name.rpartition(":")[0] == directory:
             gaps.own = [MAX_STAMP, MAX_STAMP]
+
+
+class VouchedCopies:
+    """The values that peers have sent since a pool last missed changes. A peer sends none that it doubts itself.
+
+    ``missed`` has the stamps of the latest put and the latest delete that the pool has missed.
+    """
+
+    def __init__(self) -> None:
+        self._missed = 0, 0
+        self._log: ChangeLog | None = None
+
+    def add(self, head: BlockKey, stamp: int, missed: tuple[int, int]) -> None:
+        if self._log is None or missed != self._missed:
+            self._log = ChangeLog(_MAX_VOUCHED)
+            self._missed = missed
+        self._log.append(head, max(stamp, UNKNOWN_STAMP), FROM_PEER)
+
+    def has(self, head: BlockKey, stamp: int, missed: tuple[int, int]) -> bool:
+        return self._log is not None and missed == self._missed and self._log.find(head) == max(stamp, UNKNOWN_STAMP)
 
 
 class FollowedLogs:

@@ -160,8 +160,9 @@ class Writes:
     async def commit_values(self, request: CommitValues) -> _Keys:
         """Publish the written values in place of any versions that have arrived since. Return the heads to write again."""
         values = self._read_written(request)
-        replaced = {*compress(request.heads, self.gate.probe(request.heads)), *self.gate.list_in_other_pools(request.heads)}
+        replaced = set(self.gate.list_in_other_pools(request.heads))
         if taken := self._list_taken(request.heads):
+            replaced.update(compress(taken, self.gate.probe(taken)))
             async with limit_removal():
                 for head in taken:
                     await self.deleter.retire_head(head)

@@ -28,7 +28,7 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.floors import Floor, Scope
-from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated, note_block_size
+from kvferry.kvstore.order.gaps import DiskGaps, VouchedCopies, may_be_outdated, note_block_size
 from kvferry.kvstore.order.holders import make_listed_key
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
@@ -108,6 +108,7 @@ class Gate:
         self.evictions: set[asyncio.Task[None]] = set()
         self.swept_version = 0
         self.state = state
+        self._vouched = VouchedCopies()
         self._named_store: Store | None = None
         self._format_name = ""
 
@@ -281,9 +282,7 @@ class Gate:
         order = self.order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
             return True
-        if self.is_dead(key) or may_be_outdated(version, order.puts.missed, order.deletes.missed):
-            return False
-        return not may_be_outdated(version, *self.update_disk_gaps(self.state.last_generation.store).fleet)
+        return not self.is_dead(key) and not may_be_outdated(version, *self._find_missed())
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Record that a client has deleted the byte strings with the keys ``heads``, so that all sidecars learn of it.
@@ -469,6 +468,10 @@ class Gate:
         first blocks.
         """
         store = self.state.last_generation.store
+        if is_source_current and any(missed := self._find_missed()):
+            for key, _, version in self._read_versions(store, heads):
+                if version is not None and may_be_outdated(version, *missed):
+                    self._vouched.add(key, version.stamp, missed)
         for key, block, version, is_stale, changed_at in self._check_each(store, heads, namespace):
             if version is None:
                 continue
@@ -515,7 +518,15 @@ class Gate:
         """Return the stamp from which on no floor or forgotten change makes a value with a marker of these heads stale."""
         order = self.order
         floor_stamp = order.floors.find_safe_stamp(weights, hash_tenant(namespace), markers, order.erased_at)
-        return max(floor_stamp, order.puts.own_horizon, order.deletes.own_horizon)
+        return max(floor_stamp, order.puts.own_horizon, order.deletes.own_horizon, *self._find_missed())
+
+    def _find_missed(self) -> tuple[int, int]:
+        """Return the stamps of the latest put and the latest delete that this sidecar or the pool's disk has missed."""
+        puts, deletes = self.order.logs
+        if not (puts.fleet_horizon or deletes.fleet_horizon):
+            return puts.missed, deletes.missed
+        put_stamp, delete_stamp = self.update_disk_gaps(self.state.last_generation.store).fleet
+        return max(puts.missed, put_stamp), max(deletes.missed, delete_stamp)
 
     def _is_stale(self, store: Store, key: BlockKey, version: Version | None, namespace: Namespace) -> bool:
         order = self.order
@@ -578,6 +589,9 @@ class Gate:
         if version.stamp < order.find_change(head):
             return True
         if version.alias is not None and version.stamp < order.find_change(version.alias):
+            return True
+        missed = self._find_missed()
+        if may_be_outdated(version, *missed) and not self._vouched.has(head, version.stamp, missed):
             return True
         is_old = may_be_outdated(version, order.puts.own_horizon, order.deletes.own_horizon)
         return is_old and may_be_outdated(version, *self.update_disk_gaps(store).own)

@@ -205,9 +205,7 @@ class Contract:
             write.has_left_log = True
 
     def forget_changes(self, *, has_deletes):
-        """Record that the changes so far leave the logs while a holder is away. They never reach it, and so cast doubt."""
-        for writes in self._spreading.values():
-            writes -= {each for each in writes if has_deletes or each.kind == "put"}
+        """Record that the changes so far leave the logs while a holder is away. It must then doubt all that it has."""
         for write in self._writes:
             write.is_forgotten = True
             if write.data is not None and (has_deletes or write.kind == "put"):

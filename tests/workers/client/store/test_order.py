@@ -465,10 +465,26 @@ def test_overwritten_value_does_not_reappear_after_the_log_of_puts_and_deletes_o
     here.start()
     if holder is not here:
         holder.start()
-        assert connect(None, holder, local_rank=1, **SMALL).get_value("unchanged") == OLD
+        assert connect(None, holder, local_rank=1, **SMALL).get_values(["key", "unchanged"]) in ([None, None], [NEW, None])
     store = open_mooncake(here, local_rank=1)
     wait_until(lambda: store.get("immutable") == OLD)
     assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None
+
+
+def test_sidecar_that_has_missed_changes_still_reads_old_values_from_its_peers(join, start_sidecar, connect, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    writer = connect(None, start_sidecar(node="a"), **SMALL)
+    holder = join("b")
+    writer.put_values(["deleted", "unchanged"], [OLD, OLD])
+    with connect(None, holder, **SMALL) as reader:
+        wait_until(lambda: reader.get_values(["deleted", "unchanged"]) == [OLD, OLD])
+    holder.stop()
+    writer.delete_value("deleted")
+    writer.delete_values(list(map(str, range(20))))
+    holder.start()
+    reader = connect(None, holder, **SMALL)
+    assert reader.get_value("deleted") is None
+    wait_until(lambda: reader.get_value("unchanged") == OLD)
 
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["open rank", "closed rank"])
