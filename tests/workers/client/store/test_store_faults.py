@@ -10,6 +10,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -186,7 +187,9 @@ def test_key_overwritten_while_the_disk_tier_is_starting_never_returns_its_old_v
 
 
 def test_put_fails_only_for_keys_whose_old_value_may_be_on_a_failed_drive(connect, stored_value, monkeypatch):
-    def fail(*_):
+    def fail(fd, data, offset, pwrite=os.pwrite):
+        if Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(stored_value.path):  # The sockets are on another drive.
+            return pwrite(fd, data, offset)
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     client = connect(None, stored_value, **SMALL)

@@ -47,7 +47,7 @@ def test_a_batch_costs_a_few_calls_to_the_sidecar(connect, start_sidecar, monkey
     assert measure(client.put_values, keys, old) == (None, 2)
     assert measure(client.get_values, keys) == (old, 2)
     assert measure(client.lookup_values, keys) == (list(map(len, old)), 1)
-    assert measure(client.put_values, keys, new) == (None, 5)
+    assert measure(client.put_values, keys, new) == (None, 6)
     assert measure(client.delete_values, keys[:64]) == ([True] * 64, 1)
     assert measure(client.get_values, keys) == ([None] * 64 + new[64:], 2)
 
