@@ -26,8 +26,10 @@ async def evict_from_tier(self: DiskTier, digits: str) -> int:
     """
     if self._is_disabled or self._is_stalled:
         self._state.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
-    elif (num_evicted := await self._remove(lambda blocks: evict_from_blocks(blocks, digits))) is not None:
-        return num_evicted
+    else:
+        num_evicted = await self._queue.submit(lambda blocks: evict_from_blocks(blocks, digits), is_exclusive=True)
+        if num_evicted is not None and self.is_whole:
+            return num_evicted
     why = self.describe_failure() or "the sidecar is stopping"
     where = Where(peer=str(self._state.address))
     raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
