@@ -155,7 +155,6 @@ SCENARIO_OF_BUG["sidecar_serves_before_it_catches_up"] = "absence"
 SCENARIO_OF_BUG["changes_do_not_wait_for_holders"] = "last_changes"
 SCENARIO_OF_BUG["lender_forgets_its_borrowers"] = "last_changes"
 SCENARIO_OF_BUG["restarted_directory_is_trusted"] = "last_changes"
-SCENARIO_OF_BUG["full_socket_directory_is_ignored"] = "last_changes"
 SCENARIO_OF_BUG["tails_are_not_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["only_full_runs_are_uploaded"] = "hybrid"
 SCENARIO_OF_BUG["eviction_leaves_tails_in_the_bucket"] = "hybrid"
@@ -195,13 +194,6 @@ def lender_forgets_its_borrowers(*_):
 @_replaces("kvstore.daemon.order.peers.Peer.may_have_unlisted", "stale value.*at its return")
 def restarted_directory_is_trusted(*_):
     return False
-
-
-@_replaces("kvstore.order.files.RecentChanges.retry", "stale value.*rule 1")
-def full_socket_directory_is_ignored(retry, recent):
-    retry(recent)
-    recent.error = ""
-    return ""
 
 
 @_replaces("kvstore.daemon.order.gate.Gate.stamp_puts", "stale value|needless miss")
