@@ -91,7 +91,7 @@ engine:
   gpuResource: nvidia.com/gpu # one is requested per rank; "" requests none
   # Connector settings, such as staging_bytes, and device_path: staged (the default), auto, rdma or nixl.
   connector: {}
-  kvEvents: true # publish the prefix cache's contents to the routers, on port 5557 plus the data-parallel rank
+  kvEvents: false # publish every prompt's token IDs outside mTLS, on port 5557 plus the data-parallel rank; routers do not need them
   args: []
   env: []
   envFrom: []

@@ -87,10 +87,10 @@ that one instead of the sidecar's.
 {{- end -}}
 {{- end }}
 
-{{/* Prints "true" if the chart configures KV events. The value is missing after `helm upgrade --reuse-values` from an older chart. */}}
+{{/* Prints "true" if the chart configures KV events. */}}
 {{- define "kvferry.addsKvEvents" -}}
 {{- $isGiven := regexMatch `"--kv[-_]events[-_]config` (toJson .args) -}}
-{{- if and (ne (toString .kvEvents) "false") (not $isGiven) }}true{{ end -}}
+{{- if and .kvEvents (not $isGiven) }}true{{ end -}}
 {{- end }}
 
 {{/*

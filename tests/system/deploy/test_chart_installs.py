@@ -44,7 +44,6 @@ def test_chart_of_an_earlier_release_upgrades_in_place(apiserver, released_chart
     }
     pod = after["kvferry-prefill"]["spec"]["template"]["spec"]
     assert [each["name"] for each in (*pod.get("initContainers", ()), *pod["containers"])] == ["sidecar", "engine"]
-    assert any(word.startswith("--kv-events-config=") for word in pod["containers"][-1]["args"])
     assert apiserver.create_pods(namespace) == dict.fromkeys(before, "Deployment")
 
 

@@ -70,7 +70,7 @@ def test_routers_find_the_kv_event_publishers_of_worker_pods():
         events = json.loads(flag.partition("=")[2].replace("$(POD_IP)", pod_ip))
         return resolve_endpoint(events["endpoint"], "http://192.0.2.1:8000", events.get("topic", ""))
 
-    objects = render({"engine": {"dataParallelSize": 2, "nodes": 2}})
+    objects = render({"engine": {"dataParallelSize": 2, "nodes": 2, "kvEvents": True}})
     assert (resolve("192.0.2.1"), resolve("192.0.2.2", is_worker=True)) == ("tcp://192.0.2.1:5557", "tcp://192.0.2.2:5557")
 
 
@@ -143,9 +143,9 @@ def test_router_requests_memory_for_the_largest_fleet(max_replicas, expected):
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
-def test_kv_events_can_be_turned_off_or_configured(kind):
+def test_kv_events_are_off_unless_configured(kind):
     own = ["--kv-events-config", "{}"]
-    objects = render({"engine": {"kind": kind}, "prefill": {"engine": {"kvEvents": False}}, "decode": {"engine": {"args": own}}})
+    objects = render({"engine": {"kind": kind}, "decode": {"engine": {"kvEvents": True, "args": own}}})
     found = [
         [word for word in get_container(objects, role, "engine")["args"] if "events" in word] for role in ("prefill", "decode")
     ]

@@ -90,7 +90,7 @@ def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
         for index in range(2):  # Idle ranks take turns.
             check_serving(runtime, http, model, "tcp", f"{index} is the number of this prompt. " * 8)
         assert all(sum_metric(pod, "kvferry_sidecar_transfer_bytes_total") for pod in prefill)
-        runtime.wait_for(lambda: count_engine_blocks(http)[decoder[0].name], "the KV events arrive", 60)
+        runtime.wait_for(lambda: count_engine_blocks(http)[decoder[0].name], "the router knows the cache", 60)
         for role, pods in (("prefill", prefill), ("decode", decoder)):
             for index, pod in enumerate(pods):
                 request = get_container(objects, role, "sidecar", is_worker=index > 0)["resources"]["requests"]["memory"]

@@ -43,7 +43,7 @@ def test_sglang_pool_serves_stores_and_drains(runtime, model):
 
     with open_client(objects, router, "admin-key") as http:
         num_pages = check_serving(runtime, http, model, None, PROMPT) // 64
-        runtime.wait_for(lambda: count_engine_blocks(http)[server.name] >= num_pages > 0, "the KV events arrive", 60)
+        runtime.wait_for(lambda: count_engine_blocks(http)[server.name] >= num_pages > 0, "the router knows the cache", 60)
         runtime.wait_for(lambda: count_engine_blocks(http, "host")[server.name] >= num_pages, "the prompt is stored", 60)
         check_stream_survives(http, server.delete)
 
@@ -65,6 +65,6 @@ def test_sglang_pods_serve_and_drain(runtime, model):
     with open_client(objects, router, "admin-key") as http:
         runtime.wait_for(lambda: http.get("/ready").is_success, "the router has both engines", 120)
         num_pages = check_serving(runtime, http, model, "tcp", PROMPT) // 64
-        runtime.wait_for(lambda: count_engine_blocks(http)[prefill.name] >= num_pages > 0, "the KV events arrive", 60)
+        runtime.wait_for(lambda: count_engine_blocks(http)[prefill.name] >= num_pages > 0, "the router knows the cache", 60)
         check_stream_survives(http, decode.delete)
     assert "has drained:" in prefill.delete()
