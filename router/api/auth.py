@@ -22,6 +22,7 @@ from kvferry.config import RouterConfig
 from kvferry.errors import ConfigError
 from kvferry.router.api.errors import access_error_response
 from kvferry.router.api.headers import build_inbound
+from kvferry.router.api.hosts import check_host, needs_host_check
 from kvferry.router.api.keys import AccessError, KeyRole, Principal, check_key, hash_key, parse_keys
 from kvferry.router.api.request_ids import read_request_id
 from kvferry.security import is_loopback
@@ -106,6 +107,8 @@ class Authenticator:
 
     def __init__(self, config: RouterConfig, metrics: Metrics) -> None:
         self.is_enforced = config.api_keys_file is not None
+        self._checks_host = needs_host_check(config)
+        self._allowed_origins = config.allowed_origins
         self._refusals = metrics.counter("refused_http_requests")
         self._engine_key = EngineKey(config.engine_api_key_file)
         self._keys = _watch(config.api_keys_file, "--api-keys-file", lambda content: parse_keys(parse_toml(content)))
@@ -158,6 +161,8 @@ class Authenticator:
             return access_error_response(error)
 
     def _authorize(self, request: web.Request) -> None:
+        if self._checks_host:
+            check_host(request.headers.get("host", ""), self._allowed_origins)
         try:
             principal = request[_PRINCIPAL] = self.authenticate(request.headers)
         except AccessError:
