@@ -109,6 +109,7 @@ class Authenticator:
         self.is_enforced = config.api_keys_file is not None
         self._checks_host = needs_host_check(config)
         self._allowed_origins = config.allowed_origins
+        self._serves_inference = config.inference
         self._refusals = metrics.counter("refused_http_requests")
         self._engine_key = EngineKey(config.engine_api_key_file)
         self._keys = _watch(config.api_keys_file, "--api-keys-file", lambda content: parse_keys(parse_toml(content)))
@@ -169,9 +170,11 @@ class Authenticator:
             if _is_public(request):
                 return
             raise
+        if not (self._serves_inference or principal.has_role(KeyRole.ADMIN) or _is_admin_api(request) or _is_public(request)):
+            raise AccessError(403, "this router runs with --no-inference; send requests to the fleet's own router")
         if principal is _ANONYMOUS or _is_public(request):
             return
-        principal.require(KeyRole.VIEWER if request.path.startswith("/admin/") else KeyRole.USER)
+        principal.require(KeyRole.VIEWER if _is_admin_api(request) else KeyRole.USER)
         headers = request[_ENGINE_HEADERS] = _copy_inbound(request)
         for name in (_ROUTER_HEADER,) if self._find(request.headers.get(_ROUTER_HEADER, "")) else _KEY_HEADERS:
             headers.popall(name, None)
@@ -188,6 +191,10 @@ class Authenticator:
 
 def _copy_inbound(request: web.Request) -> CIMultiDict[str]:
     return build_inbound(request.headers.copy(), f"{request.version.major}.{request.version.minor}")
+
+
+def _is_admin_api(request: web.Request) -> bool:
+    return request.path.startswith("/admin/")
 
 
 def _is_public(request: web.Request) -> bool:

@@ -13,7 +13,7 @@ from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.proto.codec import api
 from kvferry.transfer import native
 from kvferry.types import Role
-from tests.fakes.cluster import eventually
+from tests.fakes.cluster import eventually, serving
 from tests.fakes.stores import call, compute_keys, run_blocks, serve, store_fleet
 from tests.kvstore.daemon.cluster import Cluster, hand_off
 from tests.support.daemons import LAYOUT
@@ -72,6 +72,16 @@ async def test_router_that_can_serve_no_instance_is_never_healthy(tmp_path, caps
         for _ in range(3):
             assert (await fleet.http.post("/v1/completions", json={"model": "m", "prompt": "a"})).status_code == 503
         await eventually(is_failing, "the refused requests are reported")
+
+
+async def test_router_without_inference_refuses_clients_and_serves_the_dashboard():
+    async with serving([], wait_ready=False, inference=False) as cluster:
+        for path in ("/v1/completions", "/v1/chat/completions", "/tokenize"):
+            response = await cluster.http.post(path, json={"model": "m", "prompt": "a"})
+            assert response.status_code == 403
+            assert "--no-inference" in response.text
+        assert (await cluster.http.get("/admin")).status_code == 200
+        assert (await cluster.http.post("/admin/api/GetCluster", json={})).status_code == 200
 
 
 async def test_prefix_search_tokenizes_text_locally_if_the_engine_has_no_url(tmp_path, capsys):

@@ -266,7 +266,8 @@ async def test_verify_passes_with_the_readme_recipe_for_nixl(tmp_path, monkeypat
             for name in ("first", "second")
         ]
         await ready([each.url for each in pair])
-        router = Server(await stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={directory}"])))
+        flags = [f"--directory-listen={directory}", "--no-inference"]
+        router = Server(await stack.enter_async_context(router_process([], [], extra=flags)))
         check_passes(await wait_for_stores(router), CHECKS)
         assert all([await each.read_metric("nixl_bytes_transferred_count") for each in pair])
 

@@ -74,7 +74,8 @@ async def test_readme_recipe_adds_the_kv_store_and_dashboard_to_instances_that_u
         prefill = await start(deployment, "prefill", model, read_nixl_recipe(directory, "kv_producer"))
         decode = await start(deployment, "decode", model, read_nixl_recipe(directory, "kv_consumer"))
         await ready([prefill.url, decode.url])
-        observer = Server(await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory))))
+        flags = [*read_router_flags(directory), "--no-inference"]
+        observer = Server(await stack.enter_async_context(router_process([], [], extra=flags)))
         router = Server(await stack.enter_async_context(stock_router(prefill.url, decode.url, tmp_path / "router.log")))
 
         async def admin(method):
