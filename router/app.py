@@ -25,7 +25,7 @@ from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
-from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, get_principal, has_role
+from kvferry.router.api.auth import Authenticator, KeyRole, StateKeys, get_engine_headers, get_principal, has_role
 from kvferry.router.api.connections import ClientSite, announce_close
 from kvferry.router.api.cors import Cors
 from kvferry.router.api.encodings import check_encoding
@@ -53,10 +53,10 @@ _ABORT_SECONDS = 1.0
 class Router:
     """One router. Create it inside a running event loop, call :meth:`serve`, then :meth:`close`."""
 
-    def __init__(self, config: RouterConfig, directory: Directory) -> None:
+    def __init__(self, config: RouterConfig, directory: Directory, keys: StateKeys | None = None) -> None:
         clock = SystemClock()
         metrics = Metrics()
-        self.authenticator = Authenticator(config, metrics)
+        self.authenticator = Authenticator(config, metrics, keys)
         self._tls = create_server_context(config.http_cert_file, config.http_key_file, metrics)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
@@ -65,6 +65,8 @@ class Router:
         self.cluster.catalog.expect((*config.expected_models, *config.scale_to_zero), config.engine.value)
         self.cluster.on_demand.names = frozenset(config.scale_to_zero)
         self.backend = CombinedBackend(self.cluster, config)
+        self.backend.vllm.weights.order_key = self.authenticator.state.order_key
+        self.backend.sglang.weights.order_key = self.authenticator.state.order_key
         self._prompts = PromptExchange(
             cipher=self.cluster.cipher, clock=self.cluster.clock, directory=self.cluster.directory, shared=self.cluster.shared
         )
@@ -80,6 +82,7 @@ class Router:
             registry=self.cluster.registry,
         )
         self.admin = AdminService(config, self._admission, self.backend, self.authenticator.get_audit_key)
+        self.admin.has_admin_key = self.authenticator.has_admin_key
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.choose_stop_seconds()
         self._keep_alive_seconds = config.keep_alive_timeout

@@ -15,7 +15,6 @@ from typing import Any
 
 import uvloop
 
-from kvferry import security
 from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files, tracing
 from kvferry.common.host_addresses import warn_if_local_name
@@ -36,6 +35,7 @@ from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
+from kvferry.router.credentials import RouterCredentials
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.process.allocator import keep_spare_memory
 from kvferry.router.process.collector import collect_garbage
@@ -104,7 +104,6 @@ def run(config: RouterConfig) -> int:
     """Serve until SIGTERM or SIGINT. Raises ConfigError if an address or the directory cannot be used."""
     logs.set_up("router", config.log_level, config.log_format)
     tracing.set_up("kvferry-router")
-    security.configure(config.mtls_dir, security.PeerRole.ROUTER)
     if config.die_with_parent:
         die_with_parent()
     open_files.raise_limit()
@@ -119,14 +118,17 @@ def run(config: RouterConfig) -> int:
 
 async def _serve(config: RouterConfig) -> None:
     async with AsyncExitStack() as stack:
+        credentials = RouterCredentials(config, stack)
+        await credentials.start()
         directory = await _open_directory(config, stack)
         listener = stack.enter_context(_listen(config.host, config.port, get_idle_seconds(config)))
-        router = Router(config, directory)
+        router = Router(config, directory, credentials.keys)
         stack.push_async_callback(router.close)
         router.cluster.gate.max_open = count_max_requests()
         log.info("the open-file limit allows %d concurrent requests", count_max_requests())
         log.info("placement is %s", config.placement_plugin or config.placement.value)
         await _serve_admin(router, config.admin_listen, stack)
+        credentials.announce(listener)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
         gc.freeze()  # A full collection would otherwise stop all requests to traverse every module.

@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import sys
+import tempfile
 from importlib.util import find_spec
 
 import pytest
@@ -39,6 +40,7 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)  # before pytest-randomly draws a seed
 def pytest_configure(config):
+    _isolate_state(config)
     devices.FAR_HOST = config.getoption("--far-host")
     if find_spec("huggingface_hub"):  # Some tests download models themselves.
         limit_hub_timeout()
@@ -58,6 +60,15 @@ def pytest_configure(config):
         print_blob=True,
     )
     settings.load_profile("kvferry")
+
+
+def _isolate_state(config):
+    """Keep routers out of the user's state directory, and sidecars out of the user's fleet."""
+    folder = tempfile.TemporaryDirectory(prefix="state-")
+    config.add_cleanup(folder.cleanup)
+    os.environ["XDG_STATE_HOME"] = folder.name
+    for name in ("KVFERRY_STATE_DIR", "KVFERRY_TOKEN", "KVFERRY_INSECURE"):
+        os.environ.pop(name, None)
 
 
 @pytest.hookimpl(wrapper=True)

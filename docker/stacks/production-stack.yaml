@@ -17,7 +17,7 @@ servingEngineSpec:
         extraArgs:
           - >-
             --kv-transfer-config={"kv_connector": "KvferryConnector", "kv_role": "kv_producer",
-            "kv_connector_extra_config": {"device_path": "auto", "sidecar": {"directory": "kv-directory:7000", "store_bytes": "4GiB"}}}
+            "kv_connector_extra_config": {"device_path": "auto", "sidecar": {"directory": "kv-directory:7000", "insecure": true, "store_bytes": "4GiB"}}}
     - <<: *engine
       name: decode
       vllmConfig:
@@ -25,7 +25,7 @@ servingEngineSpec:
         extraArgs:
           - >-
             --kv-transfer-config={"kv_connector": "KvferryConnector", "kv_role": "kv_consumer",
-            "kv_connector_extra_config": {"device_path": "auto", "sidecar": {"directory": "kv-directory:7000"}}}
+            "kv_connector_extra_config": {"device_path": "auto", "sidecar": {"directory": "kv-directory:7000", "insecure": true}}}
 
 routerSpec:
   # The mode disaggregated_prefill forwards no kv_transfer_params, so it hands nothing off.
@@ -53,7 +53,7 @@ extraObjects:
           containers:
             - name: router
               image: REGISTRY/kvferry-router:TAG
-              command: [kvferry, router, --directory-listen=0.0.0.0:7000]
+              command: [kvferry, router, --directory-listen=0.0.0.0:7000, --insecure]
               readinessProbe:
                 exec: {command: [python, /usr/local/lib/kvferry/healthcheck.py, "http://127.0.0.1:8000/health"]}
                 timeoutSeconds: 10

@@ -26,7 +26,7 @@ from kvferry.common.printable import escape_unprintable
 from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.config.links import LinksConfig
-from kvferry.config.mtls import CertsConfig, InitConfig
+from kvferry.config.mtls import CertsConfig, InitConfig, TokenConfig
 from kvferry.config.status import StatusConfig
 from kvferry.config.tools import WeightsConfig, WithdrawConfig
 from kvferry.config.verify import VerifyConfig
@@ -212,6 +212,14 @@ def _links(arguments: Sequence[str]) -> int:
     return run(config)
 
 
+def _token(arguments: Sequence[str]) -> int:
+    config = _parse(TokenConfig, "token", arguments)
+    config.set_up_tool("token")
+    from kvferry.cli.token import run
+
+    return run(config)
+
+
 def _init(arguments: Sequence[str]) -> int:
     config = _parse(InitConfig, "init", arguments)
     config.set_up_tool("init")
@@ -304,6 +312,9 @@ _LINKS_EXAMPLES = """examples:
 _VERIFY_EXAMPLES = """examples:
   kvferry verify --router http://router:8000 --admin-key-file admin.key
   kvferry verify --report report.html --skip object"""
+_JOIN_EXAMPLES = """examples:
+  kvferry token
+  kvferry token --rotate"""
 _INIT_EXAMPLES = """examples:
   kvferry init fleet --router 10.0.0.1
   kvferry init fleet --router llm.example.com --directory rediss://redis:6379"""
@@ -401,6 +412,14 @@ _COMMANDS = {
         config=WithdrawConfig,
         examples=_WITHDRAW_EXAMPLES,
         main_flags=("--router", "--undo", "--kv-only", "--admin-key-file"),
+    ),
+    "token": Command(
+        "Print or replace the token with which engines join.",
+        _token,
+        "router",
+        config=TokenConfig,
+        examples=_JOIN_EXAMPLES,
+        main_flags=("--rotate", "--retire"),
     ),
     "init": Command(
         "Write the certificates, keys and settings of a deployment.",

@@ -1,7 +1,7 @@
 """Connects a command to the control plane.
 
-With a key, the router runs each call. Without one, or with ``--daemon``, this process runs the same code against the sidecars,
-so the caller needs access to their control ports, which tenants do not have.
+The router runs each call, and checks the key. On the router's host, that key comes from its state directory. With ``--daemon``,
+with only a certificate, or if the router has no admin key, this process runs the same code against the sidecars.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from urllib.parse import urlsplit
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
+from kvferry import security
 from kvferry.clock import SystemClock
 from kvferry.common.text_files import parse_secret, read_file
 from kvferry.config.admin import AdminClientOptions, split_link
+from kvferry.config.common import is_unset
 from kvferry.errors import (
     ConfigError,
     InvalidRequestError,
@@ -45,6 +47,11 @@ from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.paging import MAX_PAGE_SIZE
 from kvferry.router.admin.control.plane import ControlPlane
 from kvferry.router.api.keys import check_key
+from kvferry.security.credentials import install
+from kvferry.security.joining import join
+from kvferry.security.local_routers import LocalRouter, choose_router, list_routers
+from kvferry.security.state import ADMIN_KEY_FILE, StateDirectory
+from kvferry.security.tokens import read_token
 
 __all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
 
@@ -101,8 +108,13 @@ class RouterApi:
 
     def __init__(self, url: str, options: AdminClientOptions) -> None:
         self._url, link_key = split_link(url)
+        self._local = _find_local_router(self._url, is_default=is_unset(url))
+        if self._local:
+            self._url = self._local.url
         try:
             key = link_key or _read_key(options)
+            if self._local and self._local.takes_admin_key and not key:
+                key = StateDirectory.locate().read(ADMIN_KEY_FILE)
             self._headers = _build_credentials(self._url, key and check_key(key))
         except ValueError as error:
             source = f" in {options.admin_key_file}" if options.admin_key_file and not link_key else ""
@@ -114,15 +126,38 @@ class RouterApi:
         self.has_key = bool(key)
         self._key_hint = "Check the key in --router." if link_key else "Check --admin-key-file."
 
+    def obtain_certificate(self) -> None:
+        """Prepare for calls to sidecars: as an administrator on the router's host, and elsewhere with ``KVFERRY_TOKEN``."""
+        if security.get_credentials() is not None:
+            return
+        if self._local and self._local.takes_tokens:
+            from kvferry.security.issuer import Issuer  # Only the router's host is sure to have the cryptography package.
+
+            install(Issuer(StateDirectory.locate()).create_credentials(security.PeerRole.ADMIN))
+        elif token := read_token(os.environ):
+            install(join(token))
+
+    async def decides_access(self) -> bool:
+        """Return whether actions must go through the router, so that omitting its key allows no more than a wrong key does."""
+        if self.has_key:
+            return await self.serves_admin_api()
+        if security.get_credentials() is not None:
+            return False
+        session = await self._fetch_session()
+        return session is not None and session.has_admin_key
+
     async def serves_admin_api(self) -> bool:
         """Return whether AdminService responds, which it does not in version 0.1. Raises UnauthenticatedError for a wrong key."""
+        return await self._fetch_session() is not None
+
+    async def _fetch_session(self) -> pb.GetSessionResponse | None:
         try:
             session = await AdminClient(self.send).call(pb.GetSessionRequest(), pb.GetSessionResponse)
         except (PeerUnavailableError, ProtocolError):
-            return False
+            return None
         if self.has_key and not session.is_admin and session.name == "anonymous":
             raise UnauthenticatedError(f"the router at {self._url} does not accept the admin key")
-        return True
+        return session
 
     async def send(self, method: str, request: Message) -> Message:
         seconds = _SECONDS_BY_METHOD.get(method, _HTTP_SECONDS)
@@ -169,6 +204,13 @@ class RouterApi:
         raise ProtocolError(f"{self._url}{path} failed", why=why)
 
 
+def _find_local_router(url: str, *, is_default: bool) -> LocalRouter | None:
+    try:
+        return choose_router(list_routers(StateDirectory.locate()), url, is_default=is_default)
+    except ConfigError:  # This user has no state directory.
+        return None
+
+
 def _read_key(options: AdminClientOptions) -> str:
     return parse_secret(read_file(options.admin_key_file)) if options.admin_key_file else options.admin_key
 
@@ -186,7 +228,7 @@ def _build_credentials(url: str, key: str) -> dict[str, str]:
 @contextlib.asynccontextmanager
 async def connect(router: RouterApi, daemons: Sequence[str], *, needs_admin: bool) -> AsyncIterator[AdminClient]:
     """Yield a client for the sidecars at the addresses ``daemons`` or, if there are none, for the router's cluster."""
-    if not daemons and (router.has_key or not needs_admin) and await router.serves_admin_api():
+    if not daemons and await (router.decides_access() if needs_admin else router.serves_admin_api()):
         yield AdminClient(router.send)
         return
     async with connect_directly(router, {} if daemons else await router.list_targets(), daemons) as client:
@@ -209,6 +251,8 @@ async def connect_directly(
     router: RouterApi, named: Mapping[str, str], daemons: Sequence[str] = ()
 ) -> AsyncIterator[AdminClient]:
     """Yield a client that calls sidecars itself: the gRPC targets in ``named``, and all pools of ``daemons``."""
+    if not all(each.startswith("unix:") for each in (*named.values(), *daemons)):
+        router.obtain_certificate()
     channels = Channels(SystemClock(), float("inf"))
     targets = dict(named)
     plane = ControlPlane(fleet := Fleet(channels, lambda: targets, router.tokenize))

@@ -42,8 +42,9 @@ async def _drain_all(config: DrainConfig) -> list[pb.Operation]:
             why=f"the router at {redact(config.router)} knows {', '.join(sorted(known)) or 'no nodes'}",
             hint="Check the name and --router, or give the sidecar's HOST:PORT or the absolute path of its --socket-dir.",
         )
+    uses_router = bool(named) and await router.decides_access()
     async with connect_directly(router, known | addresses) as direct:
-        by_name = AdminClient(router.send) if named and router.has_key and await router.serves_admin_api() else direct
+        by_name = AdminClient(router.send) if uses_router else direct
         return await asyncio.gather(*(_drain(by_name if node in named else direct, node, config) for node in nodes))
 
 

@@ -59,7 +59,7 @@ async def _fetch(config: LinksConfig) -> pb.LinkMatrix:
     known = (await client.call(selection, pb.GetLinksResponse)).matrix
     if (known.links and not config.probe) or len(known.instances) < 2:
         return known
-    if router.has_key:
+    if await router.decides_access():
         return (await client.call(request, pb.ProbeLinksResponse)).matrix
     targets = await router.list_targets()
     request.ClearField("instances")
@@ -74,6 +74,7 @@ async def _fetch(config: LinksConfig) -> pb.LinkMatrix:
 
 async def _probe_directly(router: RouterApi, targets: Sequence[str], request: pb.ProbeLinksRequest) -> pb.LinkMatrix:
     """Run a router's monitor in this process, for one round of probes."""
+    router.obtain_certificate()
     channels = Channels(SystemClock(), float("inf"))
     try:
         fleet = Fleet(channels, dict, router.tokenize)

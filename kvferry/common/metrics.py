@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from kvferry.common.protocol.pool_lists import list_samples
 from kvferry.node import NodeStatus
-from kvferry.security import get_credentials
+from kvferry.security import CredentialSource, get_credentials
 from kvferry.security.reloading import Reloading
 
 __all__ = ["SIDECAR_PREFIX", "SIDECAR_TABLE", "TABLE", "Kind", "Metric", "Metrics"]
@@ -376,11 +376,11 @@ class Metrics:
         self.gauge(_EXPIRY.name).set_function(_get_certificate_expiry)
         if _LIFETIME.name in self._gauges:
             self.gauge(_LIFETIME.name).set_function(_get_certificate_lifetime)
-        self._reloaded_files: list[Reloading[Any]] = []
+        self._reloaded_files: list[Reloading[Any] | CredentialSource] = []
         if credentials := get_credentials():
             self.watch_reloads("mtls", credentials)
 
-    def watch_reloads(self, label: str, file: Reloading[Any]) -> None:
+    def watch_reloads(self, label: str, file: Reloading[Any] | CredentialSource) -> None:
         """Export whether ``file`` fails to reload. Each scrape checks it, so that an idle process notices too."""
         self._reloaded_files.append(file)
         self.gauge(_RELOAD_FAILED.name).labels(label).set_function(lambda: bool(file.describe_failure()))

@@ -29,6 +29,7 @@ COMMANDS = (
     "router",
     "sim",
     "status",
+    "token",
     "up",
     "verify",
     "weights",

@@ -57,7 +57,7 @@ ENV_PREFIX = "KVFERRY_"
 PROCESS_VARIABLES = {
     "KVFERRY_ALLOW_UNTESTED_ENGINE": "If true, a connector tries an engine release that is older than the tested ones.",
     "KVFERRY_AUDIT_KEY": "The secret with which routers sign KV audits, and without which an engine ignores them. The default is "
-    "the SHA-256 of the admin key in hex.",
+    "the one in the join token, or else the SHA-256 of the admin key in hex.",
     "KVFERRY_DEVICE_PATH": "How each SGLang rank moves KV: staged (the default), rdma, nixl, or auto for the fastest. "
     "On GPUs, kvferry up, demo and bench apply it to both engines.",
     "KVFERRY_FEATURES": "The features of an engine's adapter: all (the default), core for none, or a list such as all,-audits.",
@@ -68,6 +68,9 @@ PROCESS_VARIABLES = {
     "KVFERRY_NIXL_BACKEND": "The backend of the NIXL device path: `UCX` or `LIBFABRIC`. The default, `auto`, prefers `LIBFABRIC` "
     "on a host with EFA.",
     "KVFERRY_STAGING_BYTES": "Host memory through which each SGLang rank sends or receives KV. The default is 1GiB.",
+    "KVFERRY_STATE_DIR": "Where a router keeps its CA, tokens and keys, and where commands on its host find them. The default is "
+    "`$XDG_STATE_HOME/kvferry`, or else `~/.local/state/kvferry`.",
+    "KVFERRY_TOKEN": "The token with which a sidecar or an engine joins a router's fleet. `kvferry token` prints it.",
 }
 """Variables that have no flag, with their descriptions. They are read at import time and passed on to child processes."""
 
@@ -277,9 +280,13 @@ def explain_sources(message: str) -> str:
 
 
 def environment_of_children(environ: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Return the environment without option variables, which would override the defaults that :func:`to_arguments` omits."""
+    """Return the environment without option variables, which would override the defaults that :func:`to_arguments` omits.
+
+    It also lacks the join token, with which a local cluster's sidecars would join another fleet.
+    """
     environ = os.environ if environ is None else environ
-    return {name: text for name, text in environ.items() if not name.startswith(ENV_PREFIX) or name in PROCESS_VARIABLES}
+    inherited = PROCESS_VARIABLES.keys() - {"KVFERRY_TOKEN"}
+    return {name: text for name, text in environ.items() if not name.startswith(ENV_PREFIX) or name in inherited}
 
 
 def to_arguments(config: object) -> list[str]:

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 from kvferry.common.options import option
 from kvferry.common.values import parse_url
+from kvferry.config.common import UNSET_ROUTER
 from kvferry.config.mtls import MtlsOptions
 
 _KEY_MARKER = re.compile(r"(\\?#|%23|(?<=/admin)/?)key(\\?=|%3D)", re.IGNORECASE)  # The link may be escaped or mistyped.
@@ -17,7 +18,8 @@ _KEY_MARKER = re.compile(r"(\\?#|%23|(?<=/admin)/?)key(\\?=|%3D)", re.IGNORECASE
 
 def router_option(help_text: str, **settings: Any) -> Any:
     """Declare ``--router``, which also takes a link to the router's dashboard."""
-    return option("http://127.0.0.1:8000", help_text, _parse_link, metavar="URL", **settings)
+    default_text = f"this host's router, else {UNSET_ROUTER}"
+    return option(UNSET_ROUTER, help_text, _parse_link, metavar="URL", default_text=default_text, **settings)
 
 
 def split_link(link: str) -> tuple[str, str]:

@@ -109,6 +109,7 @@ AUTO_SIZE = _AutoSize(-1)
 """The value of a size that the sidecar chooses when it creates the pool."""
 
 UNSET_LISTEN = _DefaultText("127.0.0.1:0")
+UNSET_ROUTER = _DefaultText("http://127.0.0.1:8000")
 
 
 def is_unset(value: str | float) -> bool:

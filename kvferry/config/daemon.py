@@ -32,7 +32,7 @@ from kvferry.config.common import (
     transfer_option,
     verify_option,
 )
-from kvferry.config.mtls import MtlsOptions
+from kvferry.config.mtls import MtlsOptions, insecure_option
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 
@@ -108,8 +108,8 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     listen: str = network_option(
         UNSET_LISTEN,
-        "Address of the gRPC control API. Port 0 selects a free port. With --mtls-dir, the default host is the address from "
-        "which this host reaches --directory.",
+        "Address of the gRPC control API. Port 0 selects a free port. With KVFERRY_TOKEN or --mtls-dir, the default host is the "
+        "address from which this host reaches --directory.",
         values.parse_target,
     )
     advertise: str = advertise_option()
@@ -174,6 +174,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
         metavar="IP",
         repeatable=True,
     )
+    insecure: bool = insecure_option()
 
     def warnings(self) -> Iterator[str]:
         yield from tenant_warnings(self.quota, self.bandwidth)

@@ -1,8 +1,9 @@
-"""The mTLS option, and the options of ``kvferry certs`` and ``kvferry init``."""
+"""The mTLS option, and the options of ``kvferry token``, ``kvferry certs`` and ``kvferry init``."""
 
 from __future__ import annotations
 
 from dataclasses import MISSING, dataclass
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -11,6 +12,14 @@ from kvferry.common.options import option
 from kvferry.config.common import Common
 
 _MAX_DAYS = 3650
+
+insecure_option = partial(
+    option,
+    False,
+    "Use a router's directory on the network without a token, so that any host can join the fleet and read or inject KV. "
+    "Set it for the router and all sidecars, and only on a trusted network.",
+    group="security",
+)
 
 
 def _parse_days(text: str) -> int:
@@ -48,6 +57,16 @@ class MtlsOptions(Common):
         "authentication of data connections. See kvferry certs.",
         group="security",
         metavar="DIR",
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class TokenConfig(Common):
+    """Print the token with which engines join the fleet of this host's router. They take it as KVFERRY_TOKEN."""
+
+    rotate: bool = option(False, "Create a new token. The earlier ones stay valid until --retire.", variable="TOKEN_ROTATE")
+    retire: bool = option(
+        False, "Invalidate all tokens but the newest. Their holders' certificates expire within a day.", variable="TOKEN_RETIRE"
     )
 
 

@@ -26,6 +26,7 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
+from kvferry.config.mtls import insecure_option
 
 _SHARED_STOP_SECONDS = 1800.0
 _file_option = partial(option, None, group="security", metavar="FILE")
@@ -212,6 +213,14 @@ class RouterConfig(AdmissionOptions):
         default_text="0.005 with KVFERRY_AUDIT_KEY, else 0",
         metavar="FRACTION",
     )
+    join_listen: str = option(
+        "",
+        "Address on which sidecars trade the join token for an mTLS certificate. It has no default with Redis.",
+        values.parse_address,
+        group="security",
+        default_text="the port after --directory-listen, unless that is on loopback",
+    )
+    insecure: bool = insecure_option()
     http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
     http_key_file: Path | None = _file_option("PEM private key for --http-cert-file, unless that file contains it.")
     api_keys_file: Path | None = _file_option(
@@ -233,6 +242,10 @@ class RouterConfig(AdmissionOptions):
         return _SHARED_STOP_SECONDS if has_peers and is_unset(self.stop_seconds) else self.stop_seconds
 
     def warnings(self) -> Iterator[str]:
+        if self.mtls_dir:
+            yield from self._ignored("with --mtls-dir", "join_listen", "insecure")
+        elif self.join_listen:
+            yield from self._ignored("with --join-listen", "insecure")
         yield from objective_warnings(self.ttft_objective, self.tpot_objective)
         if "://" in self.directory:
             yield from self._ignored("with a Redis directory", "directory_listen")

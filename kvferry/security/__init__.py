@@ -3,10 +3,21 @@
 See docs/deploy/security.md.
 
 A *role* is what a certificate allows its holder to do. Read ``roles.py`` first, and then ``credentials.py``.
+A router's ``issuer.py`` hands out the certificates that sidecars request in ``joining.py``.
 """
 
-from kvferry.security.credentials import Credentials, configure, get_credentials
-from kvferry.security.exposure import is_loopback, list_warnings, warn_if_exposed
+from kvferry.security.credentials import Credentials, CredentialSource, configure, get_credentials
+from kvferry.security.exposure import is_loopback, is_network_directory, list_warnings, warn_if_exposed
 from kvferry.security.roles import PeerRole
 
-__all__ = ["Credentials", "PeerRole", "configure", "get_credentials", "is_loopback", "list_warnings", "warn_if_exposed"]
+__all__ = [
+    "CredentialSource",
+    "Credentials",
+    "PeerRole",
+    "configure",
+    "get_credentials",
+    "is_loopback",
+    "is_network_directory",
+    "list_warnings",
+    "warn_if_exposed",
+]

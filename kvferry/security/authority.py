@@ -1,4 +1,7 @@
-"""A certificate authority for development and tests. It needs the ``cryptography`` package."""
+"""The certificate authority of a router's state directory, ``kvferry init`` and ``kvferry certs``.
+
+It needs the ``cryptography`` package.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvferry.errors import ConfigError
-from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE
+from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE, KeyPair
 
 __all__ = ["Authority", "read_hosts"]
 
 _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
-_CA_LIFETIME = timedelta(days=3650)
+CA_LIFETIME = timedelta(days=3650)
 # Certificates are backdated for peers whose clocks are behind.
 _CLOCK_SKEW = timedelta(minutes=5)
 
@@ -42,7 +45,7 @@ class Authority:
     def create(cls) -> Self:
         key = ec.generate_private_key(ec.SECP256R1())
         name = _name(f"kvferry development CA {secrets.token_hex(4)}")  # Unique, so that two can share a trust bundle.
-        builder = _start_certificate(name, name, key, datetime.now(UTC) + _CA_LIFETIME, is_ca=True)
+        builder = _start_certificate(name, name, key, datetime.now(UTC) + CA_LIFETIME, is_ca=True)
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     @classmethod
@@ -65,7 +68,7 @@ class Authority:
         return self.certificate.public_bytes(Encoding.PEM)
 
     def save(self, directory: Path) -> None:
-        _write_pair(directory, self.certificate, self.key)
+        _write_pair(directory, _encode_pair(self.certificate, self.key))
 
     def issue(self, directory: Path, common_name: str, hosts: Sequence[str], lifetime: timedelta) -> datetime:
         """Write a new key and a client and server certificate for the DNS names and IP addresses in ``hosts``.
@@ -75,6 +78,14 @@ class Authority:
         Returns:
             When the certificate expires, which is no later than the CA does.
         """
+        pair = self.create_pair(common_name, hosts, lifetime)
+        _write_pair(directory, pair)
+        if not (trusted := directory / CA_FILE).exists() or self.pem not in trusted.read_bytes():
+            _replace(trusted, self.pem, 0o644)
+        return x509.load_pem_x509_certificate(pair.chain).not_valid_after_utc
+
+    def create_pair(self, common_name: str, hosts: Sequence[str], lifetime: timedelta) -> KeyPair:
+        """Return the key and the certificate that :meth:`issue` would write."""
         key = ec.generate_private_key(ec.SECP256R1())
         expires_at = min(datetime.now(UTC) + lifetime, self.certificate.not_valid_after_utc)
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -84,10 +95,7 @@ class Authority:
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
             .add_extension(usages, critical=False)
         )
-        _write_pair(directory, builder.sign(self.key, hashes.SHA256()), key)
-        if not (trusted := directory / CA_FILE).exists() or self.pem not in trusted.read_bytes():
-            _replace(trusted, self.pem, 0o644)
-        return expires_at
+        return _encode_pair(builder.sign(self.key, hashes.SHA256()), key)
 
 
 def read_hosts(directory: Path) -> list[str]:
@@ -138,10 +146,14 @@ def _alternative_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _write_pair(directory: Path, certificate: x509.Certificate, key: _Key) -> None:
+def _encode_pair(certificate: x509.Certificate, key: _Key) -> KeyPair:
+    return KeyPair(certificate.public_bytes(Encoding.PEM), key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+
+
+def _write_pair(directory: Path, pair: KeyPair) -> None:
     directory.mkdir(parents=True, exist_ok=True)
-    _replace(directory / KEY_FILE, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
-    _replace(directory / CERT_FILE, certificate.public_bytes(Encoding.PEM), 0o644)
+    _replace(directory / KEY_FILE, pair.key, 0o600)
+    _replace(directory / CERT_FILE, pair.chain, 0o644)
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:

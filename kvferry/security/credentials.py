@@ -1,4 +1,7 @@
-"""Loads and validates a directory with ca.crt, tls.crt and tls.key, which is the layout of a Kubernetes TLS Secret."""
+"""Validates and holds this process's certificate, key and trusted CAs.
+
+They are issued at run time, or come from a directory with ca.crt, tls.crt and tls.key, as in a Kubernetes TLS Secret.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,10 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
-from kvferry.errors import ConfigError, PermissionDeniedError
+from kvferry.common.memfd import create_memfd
+from kvferry.errors import ConfigError, KvferryError, PermissionDeniedError
 from kvferry.security.reloading import Reloading, TransientError
 from kvferry.security.roles import PeerRole, Principal
 
@@ -45,6 +49,61 @@ class Bundle:
     expires_at: float
 
 
+@dataclass(frozen=True, slots=True)
+class KeyPair:
+    """A certificate with any intermediates, and its key, both as PEM."""
+
+    chain: bytes
+    key: bytes = field(repr=False)
+
+    def load_into(self, context: ssl.SSLContext) -> None:
+        """Make this the context's certificate. OpenSSL needs a file, which stays in memory. Raises ssl.SSLError."""
+        with open(create_memfd("kvferry-key"), "wb", buffering=0) as file:  # noqa: PTH123
+            file.write(self.chain + self.key)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # Never prompt on the terminal.
+
+
+class CredentialSource(Protocol):
+    """Credentials that change while the process runs. Thread-safe."""
+
+    @property
+    def origin(self) -> str:
+        """Where they come from, as a phrase that can follow "the certificate"."""
+
+    @property
+    def error(self) -> KvferryError | None:
+        """Why the latest update failed."""
+
+    def get(self) -> Bundle:
+        """Return the current version, which stays the same object until it is replaced."""
+
+    def describe_failure(self) -> str:
+        """Return why the credentials are not current, or ""."""
+
+
+class IssuedCredentials:
+    """Credentials that exist only in memory. Raises ConfigError if a peer with the same CA would reject them."""
+
+    def __init__(self, origin: str, ca: bytes, pair: KeyPair, role: PeerRole) -> None:
+        self.origin = origin
+        self.error: KvferryError | None = None
+        self._role = role
+        self._bundle = self._verify(ca, pair)
+
+    def get(self) -> Bundle:
+        return self._bundle
+
+    def describe_failure(self) -> str:
+        return f"renewal failed, so the previous certificate stays in use: {error}" if (error := self.error) else ""
+
+    def replace(self, pair: KeyPair) -> None:
+        self._bundle = self._verify(self._bundle.ca, pair)
+        self.error = None
+
+    def _verify(self, ca: bytes, pair: KeyPair) -> Bundle:
+        return _create_bundle(ca, pair, self._role, self.origin, "Check that this host's clock agrees with the router's.")
+
+
 class Credentials(Reloading[Bundle]):
     """The certificate, key and trusted CAs in ``directory``. They are reloaded when the files change.
 
@@ -57,6 +116,7 @@ class Credentials(Reloading[Bundle]):
 
     def __init__(self, directory: Path, role: PeerRole | None = None) -> None:
         self.directory = directory
+        self.origin = f"in {directory}"
         try:
             super().__init__([directory / name for name in (CA_FILE, CERT_FILE, KEY_FILE)], lambda: _load(directory, role))
         except ConfigError as error:
@@ -67,7 +127,7 @@ class Credentials(Reloading[Bundle]):
             raise
 
 
-_credentials: Credentials | None = None
+_credentials: CredentialSource | None = None
 
 
 def configure(directory: Path | None, role: PeerRole | None = None) -> None:
@@ -75,12 +135,17 @@ def configure(directory: Path | None, role: PeerRole | None = None) -> None:
 
     The identity is process-wide, so that no connection can be left in plaintext by omitting an argument.
     """
-    global _credentials  # noqa: PLW0603
     if directory is not None:
-        _credentials = Credentials(directory, role)
+        install(Credentials(directory, role))
 
 
-def get_credentials() -> Credentials | None:
+def install(credentials: CredentialSource) -> None:
+    """As :func:`configure`, with credentials from any source."""
+    global _credentials  # noqa: PLW0603
+    _credentials = credentials
+
+
+def get_credentials() -> CredentialSource | None:
     """Return the credentials of this process, or None if mTLS is off."""
     return _credentials
 
@@ -96,22 +161,26 @@ def _load(directory: Path, role: PeerRole | None) -> Bundle:
     ca = _read_pem(directory / CA_FILE, "CERTIFICATE")
     chain = _read_pem(directory / CERT_FILE, "CERTIFICATE")
     key = _read_pem(directory / KEY_FILE, "PRIVATE KEY")
-    what = f"cannot use the certificate in {directory}"
+    hint = f"{CERT_FILE} must be current, match {KEY_FILE}, chain to a root in {CA_FILE}, and allow client and server auth."
+    return _create_bundle(ca, KeyPair(chain, key), role, f"in {directory}", hint)
+
+
+def _create_bundle(ca: bytes, pair: KeyPair, role: PeerRole | None, origin: str, hint: str) -> Bundle:
+    what = f"cannot use the certificate {origin}"
     try:
-        client, server = (_create_context(directory, ca, is_server) for is_server in (False, True))
+        client, server = (_create_context(ca, pair, is_server) for is_server in (False, True))
         client.verify_mode = ssl.CERT_REQUIRED if role else ssl.CERT_NONE  # Only a server needs the usage "server auth".
         certificate = _connect_to_self(client, server)
         client.verify_mode = ssl.CERT_REQUIRED
         principal = Principal.from_certificate(certificate)
         principal.require([role] if role else list(PeerRole), "this process")
     except ssl.SSLError as error:
-        hint = f"{CERT_FILE} must be current, match {KEY_FILE}, chain to a root in {CA_FILE}, and allow client and server auth."
         is_early = isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == _NOT_YET_VALID
         raise (TransientError if is_early else ConfigError)(what, why=describe_tls_error(error), hint=hint) from error
     except PermissionDeniedError as error:
         raise ConfigError(what, why=f"{error.what}, but {error.why}", hint=error.hint) from None
     valid_from, expires_at = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))
-    return Bundle(ca, chain, key, client, server, principal, valid_from, expires_at)
+    return Bundle(ca, pair.chain, pair.key, client, server, principal, valid_from, expires_at)
 
 
 def _read_pem(path: Path, kind: str) -> bytes:
@@ -128,7 +197,7 @@ def _read_pem(path: Path, kind: str) -> bytes:
     return b"".join(blocks)
 
 
-def _create_context(directory: Path, ca: bytes, is_server: bool) -> ssl.SSLContext:
+def _create_context(ca: bytes, pair: KeyPair, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # Both ends check the peer's role instead.
@@ -136,7 +205,7 @@ def _create_context(directory: Path, ca: bytes, is_server: bool) -> ssl.SSLConte
     if is_server:
         context.num_tickets = 0  # A resumed session would skip certificate verification.
     context.load_verify_locations(cadata=ca.decode())
-    context.load_cert_chain(directory / CERT_FILE, directory / KEY_FILE, password="")  # Never prompt on the terminal.
+    pair.load_into(context)
     return context
 
 

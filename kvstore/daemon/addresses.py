@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 
 from kvferry.common.host_addresses import find_source_address
@@ -9,6 +10,7 @@ from kvferry.common.listeners import choose_wildcard
 from kvferry.config import DaemonConfig
 from kvferry.config.common import is_unset
 from kvferry.security import is_loopback
+from kvferry.security.tokens import read_token
 
 
 def complete_addresses(config: DaemonConfig) -> DaemonConfig:
@@ -16,7 +18,8 @@ def complete_addresses(config: DaemonConfig) -> DaemonConfig:
 
     A sidecar leaves loopback by itself only under mTLS, so that no default opens a plaintext control port to the network.
     """
-    if is_unset(config.listen) and config.mtls_dir and (host := find_source_address(config.directory)):
+    has_mtls = config.mtls_dir is not None or read_token(os.environ) is not None
+    if is_unset(config.listen) and has_mtls and (host := find_source_address(config.directory)):
         config = replace(config, listen=f"[{host}]:0" if ":" in host else f"{host}:0")
     if is_unset(config.data_listen) and not is_loopback(config.listen):
         advertised = config.data_advertise or (config.advertise and _with_free_port(config.advertise))

@@ -11,7 +11,7 @@ from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.activity import Activity
-from kvferry.security import Credentials
+from kvferry.security import CredentialSource
 
 __all__ = ["Channels"]
 
@@ -19,7 +19,7 @@ __all__ = ["Channels"]
 class Channels:
     """Opens channels on first use. One may be closed ``idle_seconds`` after its last call has ended."""
 
-    def __init__(self, clock: Clock, idle_seconds: float, credentials: Credentials | None = None) -> None:
+    def __init__(self, clock: Clock, idle_seconds: float, credentials: CredentialSource | None = None) -> None:
         self._credentials = credentials
         self._clock = clock
         self._idle_seconds = idle_seconds

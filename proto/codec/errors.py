@@ -31,7 +31,10 @@ _MAX_TEXT_BYTES = 512
 _HANDSHAKE_FAILURE = re.compile(
     r"failed to connect.* ipv[46]:.*(handshake failed|closed|reset|broken pipe|verification)", re.IGNORECASE
 )
-_HANDSHAKE_HINT = "If either side sets --mtls-dir, both need a current certificate from a trusted CA. The peer logs the reason."
+_HANDSHAKE_HINT = (
+    "If either side uses KVFERRY_TOKEN or --mtls-dir, both need a current certificate from the same CA. A router that loses its "
+    "state directory creates another CA. The peer logs the reason."
+)
 
 CODES: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,

@@ -173,7 +173,7 @@ def with_route(target: str, route: str) -> str:
     return f"{target}#{route}"
 
 
-def connect(target: str, credentials: security.Credentials | None = None) -> grpc.aio.Channel:
+def connect(target: str, credentials: security.CredentialSource | None = None) -> grpc.aio.Channel:
     """Return a lazily connected channel to ``HOST:PORT`` or ``unix:PATH``, with an optional ``#ROUTE``. The caller closes it.
 
     A TCP channel uses mTLS with ``credentials``, or else with those of the process if it has any.

@@ -13,7 +13,7 @@ import grpc.aio
 
 from kvferry.common.backports import Self
 from kvferry.proto.codec.access import get_caller_roles, get_server_role
-from kvferry.security import Credentials, PeerRole
+from kvferry.security import CredentialSource, PeerRole
 from kvferry.security.credentials import Bundle
 from kvferry.security.roles import Principal
 
@@ -31,7 +31,7 @@ class Guard:
     def __init__(self) -> None:
         self._is_secure = False
 
-    def add_secure_port(self, server: grpc.aio.Server, address: str, credentials: Credentials) -> int:
+    def add_secure_port(self, server: grpc.aio.Server, address: str, credentials: CredentialSource) -> int:
         """Listen on ``address``, using the latest ``credentials`` for each new connection. Return the port."""
         served = credentials.get()
 
@@ -82,7 +82,7 @@ class SecureChannel:
     its last call ends.
     """
 
-    def __init__(self, address: str, credentials: Credentials, options: Sequence[tuple[str, Any]]) -> None:
+    def __init__(self, address: str, credentials: CredentialSource, options: Sequence[tuple[str, Any]]) -> None:
         self.credentials = credentials
         self._address = address
         self._options = options

@@ -123,6 +123,7 @@ class AdminService:
         self._scheduler = cluster.scheduler
         self._shared = cluster.shared
         self.grpc_address = ""
+        self.has_admin_key = False
         self.events = EventLog(cluster.shared)
         self.links = create_link_monitor(
             config,
@@ -381,11 +382,10 @@ class AdminService:
         return pb.LiftSuspensionsResponse(num_pairs=num_pairs, was_withdrawn=was_withdrawn or None)
 
     def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
-        config = self._config
         return pb.GetSessionResponse(
             name=principal.name,
             is_admin=principal.has_role(KeyRole.ADMIN),
-            has_admin_key=any((config.admin_key, config.admin_key_file, config.api_keys_file)),
+            has_admin_key=self.has_admin_key,
             version=__version__,
             grpc_address=self.grpc_address,
         )

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import os
 import re
+import secrets
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
@@ -58,6 +60,23 @@ _PRINCIPAL = web.RequestKey("principal", Principal)
 _ENGINE_HEADERS = web.RequestKey[Mapping[str, str]]("engine_headers")
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class StateKeys:
+    """The secrets from a router's state directory. The defaults are those of a router that has none.
+
+    Attributes:
+        admin_key: Valid beside any ``--admin-key``. Empty with ``--api-keys-file``, which must list every key.
+        order_key: Signs the weight orders that instances keep for a restarted router. No engine has it.
+        audit_key: The one in the fleet's join tokens.
+        takes_tokens: Whether the fleet is closed by a token. Reading the admin API then needs a key too.
+    """
+
+    admin_key: str = ""
+    order_key: str = field(default_factory=secrets.token_hex)
+    audit_key: bytes | None = None
+    takes_tokens: bool = False
+
+
 def get_principal(request: web.Request) -> Principal:
     """Return the caller of a request. Raises AccessError on a public route that was requested without the required key."""
     if _PRINCIPAL not in request:
@@ -105,8 +124,11 @@ class Authenticator:
         is_enforced: Whether every request needs a key. Otherwise only admin actions do.
     """
 
-    def __init__(self, config: RouterConfig, metrics: Metrics) -> None:
+    def __init__(self, config: RouterConfig, metrics: Metrics, state: StateKeys | None = None) -> None:
+        self.state = state or StateKeys()
         self.is_enforced = config.api_keys_file is not None
+        self.has_admin_key = any((self.state.admin_key, config.admin_key, config.admin_key_file, config.api_keys_file))
+        self._state_digest = hash_key(self.state.admin_key) if self.state.admin_key else None
         self._checks_host = needs_host_check(config)
         self._allowed_origins = config.allowed_origins
         self._serves_inference = config.inference
@@ -135,6 +157,8 @@ class Authenticator:
 
     def get_audit_key(self) -> str:
         """Return the key that signs audit requests to the engines. It is empty if the router has none."""
+        if self.state.audit_key:
+            return choose_key(os.environ, None) or self.state.audit_key.hex()
         return choose_key(os.environ, self._admin_file.get() if self._admin_file else self._admin_digest)
 
     def list_secrets(self) -> list[str]:
@@ -172,6 +196,11 @@ class Authenticator:
             raise
         if not (self._serves_inference or principal.has_role(KeyRole.ADMIN) or _is_admin_api(request) or _is_public(request)):
             raise AccessError(403, "this router runs with --no-inference; send requests to the fleet's own router")
+        if principal is _ANONYMOUS and self.state.takes_tokens:
+            if _is_public(request):
+                del request[_PRINCIPAL]  # /ready then leaves out its details.
+            elif _is_admin_api(request):
+                raise AccessError(401, "this request needs the router's admin key, by default admin-key in its state directory")
         if principal is _ANONYMOUS or _is_public(request):
             return
         principal.require(KeyRole.VIEWER if _is_admin_api(request) else KeyRole.USER)
@@ -184,7 +213,7 @@ class Authenticator:
     def _find(self, header: str) -> Principal | None:
         scheme, _, key = header.strip().partition(" ")
         digest = hash_key((key if scheme.lower() == "bearer" else header).strip())
-        if digest == self._admin_digest or (self._admin_file and digest == self._admin_file.get()):
+        if digest in (self._admin_digest, self._state_digest) or (self._admin_file and digest == self._admin_file.get()):
             return _ADMIN
         return self._keys.get().get(digest) if self._keys and header else None
 

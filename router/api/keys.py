@@ -57,7 +57,7 @@ class Principal:
         if self.has_role(role):
             return
         if self.role is None:
-            raise AccessError(401, "this request needs an admin key, which is set with the router's --admin-key-file")
+            raise AccessError(401, "this request needs an admin key, from the router's --admin-key-file or state directory")
         raise AccessError(403, f"this request needs the role {role.value}, but the API key has the role {self.role.value}")
 
     def confine(self, requested: Tenant) -> Tenant:

@@ -15,6 +15,7 @@ import httpx
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.router.api.auth import StateKeys
 from kvferry.router.app import Router
 from tests.fakes import https
 from tests.fakes.node import FakeNode
@@ -84,13 +85,13 @@ async def eventually(condition: Callable[[], Any], what: str, seconds: float = 1
 
 @contextlib.asynccontextmanager
 async def serving(
-    nodes: Sequence[FakeNode], *, wait_ready: bool = True, listed_in: Any = None, **options: Any
+    nodes: Sequence[FakeNode], *, wait_ready: bool = True, listed_in: Any = None, keys: StateKeys | None = None, **options: Any
 ) -> AsyncIterator[FakeCluster]:
     """Start ``nodes`` and a router with ``RouterConfig(**options)``, and stop all of them on exit."""
     directory = listed_in or EmbeddedDirectory(SystemClock())
     for node in nodes:
         await node.start(directory)
-    router = Router(RouterConfig(**{"stop_seconds": 1, **https.get_router_options(), **options}), directory)
+    router = Router(RouterConfig(**{"stop_seconds": 1, **https.get_router_options(), **options}), directory, keys)
     listener = socket.create_server(("127.0.0.1", 0))
     url = https.format_url(listener.getsockname()[1])
     task = asyncio.create_task(router.serve(listener))

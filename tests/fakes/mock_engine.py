@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry import cli, security
+from kvferry import cli
 from kvferry.common import logs, tracing
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.options import parse
@@ -28,6 +28,7 @@ from kvferry.keys import Fingerprint, block_keys
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
+from kvferry.security.members import configure_member
 from kvferry.types import decode_owner, prefill_owner
 from kvferry.workers.reference.service import WorkerService
 from kvferry.workers.session.attachment import DaemonBlocks, keep_attached
@@ -130,7 +131,7 @@ def _run_worker(arguments):
     config = parse(WorkerConfig, arguments, prog="mock worker")
     logs.set_up(f"mock-worker[{config.role.value}]", config.log_level, config.log_format)
     tracing.set_up("kvferry-engine")
-    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
+    asyncio.run(configure_member(config.mtls_dir))
     if config.die_with_parent:
         die_with_parent()
     asyncio.run(_serve(config))

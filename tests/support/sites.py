@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -53,6 +54,12 @@ class Site(contextlib.ExitStack):
             time.sleep(0.5)
         return result
 
+    def start_router(self, host, *command):
+        """Start a router with a state directory of its own, and return the environment with which other hosts join it."""
+        host.start(*command, env=os.environ | {"KVFERRY_STATE_DIR": str(host.folder / "state")})
+        printed = self.wait_for(lambda: re.search(r"KVFERRY_TOKEN=(\S+)", host.log.read_text()))
+        return os.environ | {"KVFERRY_TOKEN": printed[1]}
+
 
 class SiteHost(contextlib.ExitStack):
     """As on Debian, its own name resolves to 127.0.1.1. It has no DNS."""
@@ -91,6 +98,12 @@ class SiteHost(contextlib.ExitStack):
             process = subprocess.Popen(command, stdout=log, stderr=log, process_group=0, **options)
         self._processes.append(self.enter_context(process))
         self.callback(_kill_group, process.pid)
+        return process
+
+    def stop(self, process):
+        self._processes.remove(process)
+        process.terminate()
+        process.wait()
 
     def has_lost_process(self):
         return any(process.poll() is not None for process in self._processes)

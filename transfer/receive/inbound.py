@@ -306,7 +306,7 @@ class InboundHandshake:
     def _where(self) -> Where:
         return Where(stage=Stage.CONNECT, peer=self._peer_name, path=self._path)
 
-    def _authenticate(self, credentials: security.Credentials) -> Steps[bool]:
+    def _authenticate(self, credentials: security.CredentialSource) -> Steps[bool]:
         """Require the peer to prove by mTLS that it is a sidecar. Return False if it disconnects without sending anything.
 
         File descriptors that the peer sends before it has authenticated are not received, so the kernel discards them.

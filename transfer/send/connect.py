@@ -166,7 +166,12 @@ def _dial_unix(address: str, seconds: float) -> socket.socket:
 
 
 def _authenticate(
-    sock: socket.socket, credentials: security.Credentials, ours: NodeAddress, target: NodeAddress, where: Where, seconds: float
+    sock: socket.socket,
+    credentials: security.CredentialSource,
+    ours: NodeAddress,
+    target: NodeAddress,
+    where: Where,
+    seconds: float,
 ) -> None:
     def check_name(name: str) -> None:
         node, _, incarnation = name.rpartition("@")

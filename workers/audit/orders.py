@@ -6,12 +6,15 @@ import hashlib
 import os
 
 from kvferry.common.protocol.audits import PARAM, Order, choose_key
+from kvferry.security.tokens import read_token
 
 __all__ = ["read_key", "read_order"]
 
 
 def read_key() -> str:
     """Return the engine's audit key, or "" if it has none."""
+    if token := read_token(os.environ):
+        return choose_key(os.environ, None) or token.audit_key.hex()
     admin_key = os.environ.get("KVFERRY_ADMIN_KEY", "").strip()
     return choose_key(os.environ, hashlib.sha256(admin_key.encode(errors="surrogatepass")).digest() if admin_key else None)
 

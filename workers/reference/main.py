@@ -11,7 +11,6 @@ from pathlib import Path
 
 import torch
 
-from kvferry import security
 from kvferry.common import logs, tracing
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.waiting import shield
@@ -20,6 +19,7 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
+from kvferry.security.members import configure_member
 from kvferry.workers.file_digests import note_checkpoint, require_unchanged, start_hashing
 from kvferry.workers.models import fingerprint, resolve_model, weight_files
 from kvferry.workers.reference.engine import Engine, EngineLimits
@@ -43,7 +43,7 @@ def run(config: WorkerConfig) -> int:
     require_reachable("--listen", config.listen, config.advertise)
     logs.set_up(f"worker[{config.role.value}]", config.log_level, config.log_format)
     tracing.set_up("kvferry-engine")
-    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
+    asyncio.run(configure_member(config.mtls_dir))
     if config.die_with_parent:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.

@@ -42,6 +42,8 @@ The sidecar gets them as environment variables, because flags are visible in ps.
 # The default options of a sidecar that the Python client starts for itself. It uses little memory at first. Its KV store is
 # allocated on first use, and its pool for transfers grows when the client registers a KV cache.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
+# The only variables that configure a client's sidecar. They say how it is admitted to a fleet.
+_ACCESS_VARIABLES = ("KVFERRY_TOKEN", "KVFERRY_INSECURE")
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
 # The longest parent directory that leaves room for a pool's sockets within the length limit of a Unix socket path.
 _MAX_PARENT_BYTES = 60
@@ -209,7 +211,8 @@ class EmbeddedSidecar(SidecarProcess):
         self.socket_dir = Path(str(given.get("socket_dir", scratch))).expanduser()
         merged = _CLIENT_DEFAULTS | given | {"socket_dir": self.socket_dir}
         wanted = {name: value for name, value in merged.items() if value is not False}
-        super().__init__(wanted, environment_of_children(), scratch if self.socket_dir == scratch else None)
+        access = {name: os.environ[name] for name in _ACCESS_VARIABLES if name in os.environ}
+        super().__init__(wanted, environment_of_children() | access, scratch if self.socket_dir == scratch else None)
 
     async def start(self) -> None:
         """Start the process and wait until it listens. Raises ConfigError."""

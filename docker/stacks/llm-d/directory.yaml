@@ -16,7 +16,7 @@ spec:
       containers:
         - name: router
           image: kvferry-router
-          command: [kvferry, router, --directory-listen=0.0.0.0:7000]
+          command: [kvferry, router, --directory-listen=0.0.0.0:7000, --insecure]
           readinessProbe:
             exec: {command: [python, /usr/local/lib/kvferry/healthcheck.py, "http://127.0.0.1:8000/health"]}
             timeoutSeconds: 10

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.redact import redact
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
-from kvferry.security import Credentials, PeerRole
+from kvferry.security import CredentialSource, PeerRole
 from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.protocol.sockets import discard, parse_host_port, receive_into, send_all, set_options
@@ -70,7 +70,7 @@ class Talk:
             raise PeerUnavailableError("the peer disconnected before the handshake", why=str(error)) from error
         self._where = Where(Stage.CONNECT, peer=str(self.peer))
 
-    def authenticate(self, credentials: Credentials, *, is_server: bool) -> None:
+    def authenticate(self, credentials: CredentialSource, *, is_server: bool) -> None:
         """Raise PermissionDeniedError unless both hosts have trusted certificates with a role."""
 
         def check_name(name: str) -> None:

@@ -42,7 +42,7 @@ def run(config: VerifyConfig) -> int:
     """Return 0 if every check has passed, 130 if a signal has cut the checks short, and otherwise 1."""
     router = RouterApi(config.router, config)
     if not router.has_key:
-        hint = "Pass --admin-key-file, or set KVFERRY_ADMIN_KEY. `kvferry up` prints this command with its key."
+        hint = "Run it on the router's host, or pass --admin-key-file, or set KVFERRY_ADMIN_KEY."
         raise ConfigError("kvferry verify needs the router's admin key", hint=hint)
     if config.report and not config.report.parent.is_dir():
         raise ConfigError(f"cannot write --report {config.report}", why="its directory does not exist")

@@ -118,7 +118,6 @@ class ProxyBackend(ABC, Generic[M]):
         self.weights = WeightOrders(
             self.engine,
             self.monitors,
-            cipher=cluster.cipher,
             clock=cluster.clock,
             registry=cluster.registry,
             shared=cluster.shared,

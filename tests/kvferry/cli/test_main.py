@@ -27,7 +27,7 @@ def test_help_lists_every_command(arguments, status, capsys):
     listed = re.findall(r"^  (\w+)  +\S", capsys.readouterr().out, re.MULTILINE)
     assert (
         " ".join(listed)
-        == "up demo status doctor blocks verify links bench sim drain weights withdraw init certs router daemon worker"
+        == "up demo status doctor blocks verify links bench sim drain weights withdraw token init certs router daemon worker"
     )
 
 

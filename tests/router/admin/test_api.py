@@ -10,6 +10,7 @@ import pytest
 from kvferry.cli import blocks
 from kvferry.common.options import parse
 from kvferry.config import Common, DaemonConfig
+from kvferry.errors import UnauthenticatedError
 from kvferry.keys import block_keys, namespace_label
 from kvferry.proto import daemon_pb2, directory_pb2
 from kvferry.proto.codec import rpc
@@ -97,7 +98,9 @@ async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_calle
         for fields in ({"key": keys[0][:12]}, {"keys": [base64.b64decode(keys[0][:12])]}, {"keys": [keys[0].encode()]}):
             [replica] = (await DirectoryServiceStub(admin.channel).Locate(directory_pb2.LocateRequest(**fields))).replicas
             assert (replica.address.node, replica.blocks) == ("a.store0", 6)
-        for flags in ([], [f"--admin-key={KEY}"], [f"--daemon={control}"]):
+        with pytest.raises(UnauthenticatedError):
+            await asyncio.to_thread(blocks.run, ["pin", keys[0], f"--router={admin.router.url}"])
+        for flags in ([f"--admin-key={KEY}"], [f"--daemon={control}"]):
             assert await asyncio.to_thread(blocks.run, ["pin", keys[0], "--json", f"--router={admin.router.url}", *flags]) == 0
             assert json.loads(capsys.readouterr().out) == [{"node": "a", "error": None, "blocks": 6}]
         assert len((await admin("ListOperations")).operations) == 1, "only the call with a key went through the router"

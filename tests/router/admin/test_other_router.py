@@ -14,7 +14,7 @@ from kvferry.proto.codec import api
 from kvferry.transfer import native
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.stores import call, compute_keys, run_blocks, serve, store_fleet
+from tests.fakes.stores import ADMIN_KEY, call, compute_keys, run_blocks, serve, store_fleet
 from tests.kvstore.daemon.cluster import Cluster, hand_off
 from tests.support.daemons import LAYOUT
 
@@ -95,7 +95,7 @@ async def test_prefix_search_tokenizes_text_locally_if_the_engine_has_no_url(tmp
         tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
         tokenizer.save(str(tmp_path / "model/tokenizer.json"))
         assert (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["key"] == compute_keys(TEXT)[-1].hex()
-        [pinned] = await run_blocks(capsys, "pin", TEXT, f"--router={fleet.cluster.url}")
+        [pinned] = await run_blocks(capsys, "pin", TEXT, f"--router={fleet.cluster.url}", f"--admin-key={ADMIN_KEY}")
         assert pinned["blocks"] == 3
 
 

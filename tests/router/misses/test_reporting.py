@@ -152,8 +152,8 @@ async def test_cache_miss_of_a_responses_api_request_is_explained_from_the_kv_st
         for key in ([], [f"--admin-key={stores.ADMIN_KEY}"]):
             assert await asyncio.to_thread(blocks.run, [*command, *key]) == 0
             output = capsys.readouterr().out
-            assert ("Placed on p for prefill, with a hand-off to d for decode." in output) == bool(key)
-            assert ("set KVFERRY_ADMIN_KEY" in output) != bool(key)
+            assert "Placed on p for prefill, with a hand-off to d for decode." in output
+            assert "set KVFERRY_ADMIN_KEY" not in output
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])

@@ -63,9 +63,11 @@ def wait_until(condition, what, seconds=120):
     return result
 
 
-def build_hicache_arguments(socket_dir, **options):
+def build_hicache_arguments(socket_dir=None, **options):
     backend = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
-    backend |= {"interface_v1": 1, "socket_dir": str(socket_dir), **options}
+    backend |= {"interface_v1": 1, **options}
+    if socket_dir is not None:
+        backend["socket_dir"] = str(socket_dir)
     return (
         *("--enable-hierarchical-cache", "--hicache-ratio=2", "--hicache-io-backend=direct"),
         *("--hicache-mem-layout=page_first_direct", "--hicache-storage-prefetch-policy=wait_complete"),

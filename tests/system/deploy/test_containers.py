@@ -9,7 +9,10 @@ def test_pods_with_separate_socket_volumes_use_tcp_and_an_engine_with_the_wrong_
     def start(name, address, volume, command, uid=10001):
         mounts = {"/run/kvferry": (volume, False), "/tiny": (model, True)}
         user = {"uid": uid, "gid": uid, "capabilities": [] if uid else ["DAC_OVERRIDE"]}
-        container = runtime.create_container(name, target=None, address=address, env={}, mounts=mounts, is_read_only=True, **user)
+        env = {"KVFERRY_INSECURE": "1"}  # The router has no volume for a state directory.
+        container = runtime.create_container(
+            name, target=None, address=address, env=env, mounts=mounts, is_read_only=True, **user
+        )
         container.start(command.split())
         return container
 

@@ -63,9 +63,11 @@ def test_entry_points_of_the_images_are_reachable(site, hosts):
     head, node = hosts
     found = re.findall(r'^ENTRYPOINT (\["kvferry", .*\])$', (ROOT / "docker/Dockerfile").read_text(), re.MULTILINE)
     commands = {words[1]: words[1:] for words in map(json.loads, found)}
-    head.start(*KVFERRY, *commands["router"], "--directory-listen=0.0.0.0:7000")  # As in docker/stacks.
+    joining = site.start_router(head, *KVFERRY, *commands["router"], "--directory-listen=0.0.0.0:7000")
     flags = ("--advertise=node", "--data-advertise=node", "--directory=head:7000", "--metrics-listen=[::]:9410")
-    node.start(*KVFERRY, *commands["daemon"], *flags, "--node=n", f"--socket-dir={node.folder}/s", "--pool-bytes=1MiB")
+    node.start(
+        *KVFERRY, *commands["daemon"], *flags, "--node=n", f"--socket-dir={node.folder}/s", "--pool-bytes=1MiB", env=joining
+    )
     site.wait_for(lambda: "node=n@" in head.log.read_text())
     node.run(sys.executable, "-c", CONNECT, "8000", *head.addresses)
     head.run(sys.executable, "-c", CONNECT, "8000", "127.0.0.1")  # The image's health check.

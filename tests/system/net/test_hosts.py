@@ -37,7 +37,7 @@ def site(tmp_path_factory):
 @pytest.fixture(scope="module")
 def head(site):
     head = site.add_host("head")
-    head.start(*KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
+    head.joining = site.start_router(head, *KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
     return head
 
 
@@ -63,7 +63,7 @@ def test_sidecars_of_cloned_hosts_join_on_the_network_of_the_directory(site, hea
     exposed = add_node(site, head, "clone", is_public=True)
     engine_hosts = {isolated: "0.0.0.0", exposed: f"{PUBLIC}.{exposed.ip.rpartition('.')[2]}"}  # noqa: S104
     for host, engine_host in engine_hosts.items():
-        host.start(*in_container(host.folder / "run"), sys.executable, "-c", ENGINE, engine_host)
+        host.start(*in_container(host.folder / "run"), sys.executable, "-c", ENGINE, engine_host, env=head.joining)
     site.wait_for(lambda: head.log.read_text().count("node=clone-8000") >= 2)
     assert [host.list_listening_addresses() for host in engine_hosts] == [{isolated.ip}, {exposed.ip}]
     names = {word.partition("@")[0] for word in head.log.read_text().split() if word.startswith("node=clone")}
@@ -76,7 +76,7 @@ def test_sidecars_of_cloned_hosts_join_on_the_network_of_the_directory(site, hea
 def test_containers_with_one_host_name_and_socket_path_hand_off_to_each_other(site, tmp_path, case):
     """They may name the directory differently, have a network each, or even be given one --node."""
     head = site.add_host("head")
-    head.start(*KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
+    head.joining = site.start_router(head, *KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000")
     (model := tmp_path / "mock").mkdir()
     Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(model / "tokenizer.json"))
     host = add_node(site, head, case)
@@ -87,13 +87,15 @@ def test_containers_with_one_host_name_and_socket_path_hand_off_to_each_other(si
         flags = ("--socket-dir=/run/s", f"--listen={host.ip}:0")
         own_flags = [f"--directory={directory}:7000", "--pool-bytes=4MiB"] + ["--node=twin"] * (case == "twin")
         container = in_container(tmp_path / role)
-        host.start(*container, *KVFERRY, "daemon", *flags, *own_flags)
+        host.start(*container, *KVFERRY, "daemon", *flags, *own_flags, env=head.joining)
         worker = (sys.executable, "-m", mock_engine.MODULE, "worker", f"--role={role}", f"--model={model}", "--context=512")
-        host.start(*container, *worker, *flags)
+        host.start(*container, *worker, *flags, env=head.joining)
     summary = site.wait_for(lambda: head.post("/v1/completions", model="mock", prompt=[1] * 99, max_tokens=4).get("kvferry"))
     names = {summary[role].partition("@")[0] for role in ("prefill", "decode")}
     assert names == ({"twin"} if case == "twin" else {f"{case}-s", f"{case}-s-2"})
-    status = head.run(*KVFERRY, "status", "--router=http://127.0.0.1:8080", check=False)
+    status = head.run(
+        *KVFERRY, "status", "--router=http://127.0.0.1:8080", f"--admin-key-file={head.folder}/state/admin-key", check=False
+    )
     assert ("several sidecars are named" in status) == (case == "twin")
 
 
@@ -102,8 +104,16 @@ def test_each_listener_on_a_name_that_resolves_to_loopback_says_so(site):
     node = add_node(site, router, "node")
     router_flags = ("--host=head", "--directory-listen=head:7000", "--admin-listen=head:7001")
     node_flags = ("--listen=node:0", "--data-listen=node:0", "--metrics-listen=node:9400")
-    router.start(*KVFERRY, "router", *router_flags)
-    node.start(*KVFERRY, "daemon", *node_flags, "--directory=head:7000", f"--socket-dir={node.folder}/s", "--pool-bytes=1MiB")
+    router.start(*KVFERRY, "router", *router_flags, "--insecure")
+    node.start(
+        *KVFERRY,
+        "daemon",
+        *node_flags,
+        "--insecure",
+        "--directory=head:7000",
+        f"--socket-dir={node.folder}/s",
+        "--pool-bytes=1MiB",
+    )
     site.wait_for(lambda: "admin API on" in router.log.read_text() and "cannot announce" in node.log.read_text())
     for host, flags in ((router, router_flags), (node, node_flags)):
         for flag in flags:

@@ -14,6 +14,11 @@ def _read_arguments(program, directory):
     return [shlex.split(each.replace("ROUTER:7000", directory)) for each in commands]
 
 
+def read_router_command(directory):
+    [arguments] = _read_arguments("~/router/bin/kvferry ", directory)
+    return arguments
+
+
 def read_router_flags(directory):
     [flags] = _read_arguments("~/router/bin/kvferry router --host :: --port 8080", directory)
     return flags
@@ -24,7 +29,7 @@ def read_handoff_recipe(directory, role, *, has_store=False, **options):
 
     Its store takes a sixteenth of the host's memory, and would hide a failed hand-off, so only ``has_store`` keeps it.
     """
-    [text], _ = _read_arguments("vllm serve MODEL --kv-transfer-config", directory)
+    [text], _ = _read_arguments("KVFERRY_TOKEN=TOKEN vllm serve MODEL --kv-transfer-config", directory)
     config = json.loads(text.replace("kv_both", role))
     sidecar = config["kv_connector_extra_config"]["sidecar"]
     if not has_store:
@@ -35,7 +40,7 @@ def read_handoff_recipe(directory, role, *, has_store=False, **options):
 
 def read_nixl_recipe(directory, role):
     """Return the second one, with a small store. As the README asks, NIXL gets this deployment's settings."""
-    _, [text] = _read_arguments("vllm serve MODEL --kv-transfer-config", directory)
+    _, [text] = _read_arguments("KVFERRY_TOKEN=TOKEN vllm serve MODEL --kv-transfer-config", directory)
     config = json.loads(text.replace('"auto"', '"16MiB"'))
     config["kv_connector_extra_config"]["connectors"][0] |= {"kv_buffer_device": "cpu", "kv_role": role}
     return config

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvferry import security
 from kvferry.control import OpenRank, RankPools
 from kvferry.errors import ConfigError, ProtocolError
+from kvferry.security.members import configure_member
 from kvferry.workers.session.endpoint import RankEndpoint, Services
 from kvferry.workers.vllm.settings import Settings
 
@@ -39,7 +39,7 @@ class ConnectorEndpoint(RankEndpoint):
 
     async def start(self) -> None:
         """Open the TCP listener if the settings need one. Raises ConfigError if its address or certificate is unusable."""
-        security.configure(self._settings.mtls_dir, security.PeerRole.SIDECAR)
+        await configure_member(self._settings.mtls_dir)
         if self._settings.socket_dir is None or self._settings.has_listener:
             await self._listen_directly()
 

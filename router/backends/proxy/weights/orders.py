@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hmac
 import math
+import secrets
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -27,7 +28,6 @@ from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.shared.cipher import Cipher
 from kvferry.router.shared.state import DAY, SharedState
 
 _ORDER_SECONDS = 3650 * DAY  # Every shared entry needs an expiry.
@@ -48,6 +48,7 @@ class WeightOrders:
 
     Attributes:
         get_audit_key: Returns the key that signs queries.
+        order_key: Signs the copies that instances keep. No engine may have it.
     """
 
     def __init__(
@@ -55,14 +56,13 @@ class WeightOrders:
         engine: str,
         monitors: Mapping[str, ProxyMonitor],
         *,
-        cipher: Cipher,
         clock: Clock,
         registry: Registry,
         shared: SharedState,
     ) -> None:
         self.get_audit_key: Callable[[], str] = lambda: ""
+        self.order_key = secrets.token_hex()
         self._monitors = monitors
-        self._cipher = cipher
         self._clock = clock
         self._registry = registry
         self._shared = shared
@@ -189,11 +189,12 @@ class WeightOrders:
         if order is None:
             return Copy()
         encoded = msgspec.json.encode(order)
-        return Copy(order.revision, encoded, self._cipher.sign(encoded))
+        return Copy(order.revision, encoded, sign_order(encoded, self.order_key))
 
     def _adopt(self, copy: Copy, monitor: ProxyMonitor) -> None:
         """Take an instance's copy, if a router has signed it. Otherwise one instance could make all others load any path."""
-        if not copy.order or not hmac.compare_digest(copy.signature.encode(), self._cipher.sign(copy.order).encode()):
+        expected = sign_order(copy.order, self.order_key)
+        if not copy.order or not hmac.compare_digest(copy.signature.encode(), expected.encode()):
             return
         with contextlib.suppress(msgspec.DecodeError):
             order = msgspec.json.decode(copy.order, type=WeightOrder)

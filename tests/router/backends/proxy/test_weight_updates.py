@@ -11,6 +11,7 @@ from kvferry.cli import weights as weights_command
 from kvferry.config import Engine
 from kvferry.config.tools import WeightsConfig
 from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.router.api.auth import StateKeys
 from kvferry.router.backends.proxy.weights.plan import Standing, WeightOrder, choose_batch
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.types import Role
@@ -42,9 +43,9 @@ class Fleet:
             server.url = await self.stack.enter_async_context(listening(server))
         await self.start_router()
 
-    async def start_router(self, admin_key="operator"):
+    async def start_router(self, order_key="from the state directory"):
         stack = await self.stack.enter_async_context(contextlib.AsyncExitStack())
-        options = {"engine": Engine(self.engine), "admin_key": admin_key}
+        options = {"engine": Engine(self.engine), "admin_key": "operator", "keys": StateKeys(order_key=order_key)}
         for role in ("prefill", "decode"):
             options[role] = tuple(each.url for name, each in self.servers.items() if name[0] == role[0])
         if self.redis:
@@ -313,11 +314,12 @@ async def test_restarted_router_without_a_directory_finishes_the_update(fleet, m
 
 
 @only_vllm
-async def test_router_ignores_a_copy_that_it_cannot_authenticate(fleet):
+async def test_router_ignores_a_copy_that_was_signed_without_its_own_order_key(fleet):
+    """Both routers have the same admin key, and so the audit key that engines have too."""
     await fleet.start()
     await fleet.update(1)
     await fleet.stop_router()
-    await fleet.start_router(admin_key="another")
+    await fleet.start_router(order_key="another")
     assert fleet.router.router.backend.vllm.weights.get("m") is None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import secrets
 import tempfile
 from pathlib import Path
@@ -18,6 +19,7 @@ def main() -> int:
     parser.add_argument("--vllm-python", default="", help="run real vLLM with this interpreter instead of the reference engine")
     given = parser.parse_args()
     folder = given.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
+    os.environ["KVFERRY_STATE_DIR"] = str(folder.absolute() / "state")
     total = Result()
     for number, round_ in enumerate(rounds(given.seed, given.minutes * 60, given.vllm_python)):
         total.add(play(round_, folder / str(number)))

@@ -1,0 +1,116 @@
+"""Sets up a router's keys and certificates from its state directory, and tells the operator and local commands about them."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+from kvferry import security
+from kvferry.common.host_addresses import LOOPBACK, WILDCARDS
+from kvferry.config import RouterConfig
+from kvferry.errors import ConfigError
+from kvferry.router.api.auth import StateKeys
+from kvferry.security.credentials import install
+from kvferry.security.local_routers import LocalRouter, identify_network, publish_router
+from kvferry.security.state import ADMIN_KEY_FILE, StateDirectory
+from kvferry.security.tokens import TOKEN_VARIABLE, JoinToken
+
+log = logging.getLogger(__name__)
+
+_ORDER_KEY_FILE = "order-key"
+
+
+class RouterCredentials:
+    """Call :meth:`start` before the router opens a gRPC port, and :meth:`announce` once it listens for HTTP."""
+
+    def __init__(self, config: RouterConfig, stack: AsyncExitStack) -> None:
+        self.keys = StateKeys()
+        self._config = config
+        self._stack = stack
+        self._join_address = ""
+        self._new_token: JoinToken | None = None
+
+    async def start(self) -> None:
+        """Load or create the secrets, and take tokens if the fleet uses them. Raises ConfigError."""
+        security.configure(self._config.mtls_dir, security.PeerRole.ROUTER)
+        join_listen = choose_join_listen(self._config)
+        try:
+            self.keys = _load_keys(StateDirectory.locate(), self._config)
+        except ConfigError as error:
+            if join_listen:
+                raise
+            log.info("the router keeps no keys across restarts: %s", error)
+        if join_listen:
+            await self._take_tokens(StateDirectory.locate(), join_listen)
+
+    def announce(self, listener: socket.socket) -> None:
+        """Let this host's commands find the router, and print the secrets of a new fleet."""
+        bound_host, port = listener.getsockname()[:2]
+        join_host = urlsplit(f"//{self._join_address}").hostname or ""
+        is_wildcard = bound_host in WILDCARDS
+        if self._config.http_cert_file is None:
+            own_host = LOOPBACK if is_wildcard else bound_host
+            hosts = {own_host, self._config.host}
+            if own_host in (LOOPBACK, "::1"):
+                hosts.add("localhost")
+            if is_wildcard:
+                hosts |= {"::1", socket.gethostname(), join_host}
+            url = f"http://{_join(own_host, port)}"
+            self._publish(LocalRouter(url, tuple(hosts), identify_network(), bool(self.keys.admin_key), self.keys.takes_tokens))
+        if self._new_token:
+            self._print_secrets(self._new_token, _join(join_host if is_wildcard else bound_host, port))
+
+    async def _take_tokens(self, state: StateDirectory, join_listen: str) -> None:
+        # Other routers never load the cryptography package.
+        from kvferry.router.api.joins import serve_joins
+        from kvferry.security.issuer import Issuer
+
+        issuer = Issuer(state, may_create=True)
+        install(issuer.create_credentials(security.PeerRole.ROUTER))
+        self.keys = replace(self.keys, audit_key=issuer.audit_key, takes_tokens=True)
+        self._join_address = await self._stack.enter_async_context(serve_joins(issuer, join_listen))
+        try:
+            issuer.record_address(self._join_address)
+        except ConfigError as error:
+            log.info("`kvferry token` will not know this router's address: %s", error)
+        if issuer.is_new:
+            self._new_token = issuer.build_token(self._join_address)
+            log.info("created a CA and a token in %s; tokens of an earlier state directory are not valid", state.path)
+        log.info("engines join on %s, with the token that `kvferry token` prints", self._join_address)
+
+    def _publish(self, router: LocalRouter) -> None:
+        try:
+            self._stack.enter_context(publish_router(StateDirectory.locate(), router))
+        except ConfigError as error:
+            log.info("commands on this host need --router and --admin-key-file: %s", error)
+
+    def _print_secrets(self, token: JoinToken, http_address: str) -> None:
+        """Write to standard output, because the log on standard error is often collected."""
+        scheme = "https" if self._config.http_cert_file else "http"
+        fragment = f"#key={self.keys.admin_key}" if self.keys.admin_key else ""
+        print(f"Start each engine with {TOKEN_VARIABLE}={token.encode()}")  # noqa: T201
+        print(f"The dashboard is at {scheme}://{http_address}/admin{fragment}", flush=True)  # noqa: T201
+
+
+def choose_join_listen(config: RouterConfig) -> str:
+    """Return the address on which the router takes tokens, or "" if its fleet uses none."""
+    if config.mtls_dir:
+        return ""
+    if config.join_listen:
+        return config.join_listen
+    if config.insecure or "://" in config.directory or not security.is_network_directory(config.directory_listen):
+        return ""
+    host, _, port = config.directory_listen.rpartition(":")
+    return f"{host}:{int(port) + 1 if int(port) else 0}"
+
+
+def _load_keys(state: StateDirectory, config: RouterConfig) -> StateKeys:
+    admin_key = "" if config.api_keys_file else state.ensure_secret(ADMIN_KEY_FILE)
+    return StateKeys(admin_key=admin_key, order_key=state.ensure_secret(_ORDER_KEY_FILE))
+
+
+def _join(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
