@@ -52,7 +52,7 @@ Run = tuple[Stored, ...]
 
 
 class Origin(NamedTuple):
-    """The tenant ID of an object, and the timestamp at which its blocks entered the uploader's memory."""
+    """The tenant ID of an object, and a stamp. An erase with a later stamp covers its blocks."""
 
     tenant: int
     stamp: int

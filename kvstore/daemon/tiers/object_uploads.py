@@ -28,7 +28,7 @@ from kvferry.kvstore.objects.runs import (
 )
 from kvferry.kvstore.objects.sweep import fetch_origin
 from kvferry.kvstore.objects.window import MIN_UPLOADS
-from kvferry.kvstore.order.stamps import SECOND
+from kvferry.kvstore.order.stamps import MIN_STAMP
 from kvferry.types import BlockId
 
 _POLL_SECONDS = 0.1
@@ -161,11 +161,9 @@ class Uploader:
         # Find the object's tenant from its blocks' namespaces. They are all equal, except that some may still be "", so max()
         # returns the real one.
         tenant = hash_tenant(max(block.namespace for block in blocks)) or self.find_unnamed_tenant(run[0].key)
-        stamp = pool.floors.order.clock.stamp()
-        age = pool.clock.now() - min(block.stored_at for block in blocks)
-        # Erasing a tenant or model deletes its objects with earlier timestamps, so use the time at which the oldest block was
-        # cached. These blocks have survived all known erases, so do not let a rounding error date them before the latest one.
-        return Origin(tenant, max(stamp - int(age * SECOND), pool.find_floor(tenant)))
+        # The time at which the blocks were cached would not do: a sidecar that has yet to learn of an erase may have just copied
+        # them. So date them by the latest erase that they have survived here, and any later one covers them.
+        return Origin(tenant, max(MIN_STAMP, pool.floors.order.floors.find_cutoff(pool.store.weights, tenant)))
 
 
 def _name_objects(pool: ObjectPool, run: Run) -> dict[str, Run]:

@@ -13,6 +13,7 @@ from kvferry.cli import blocks
 from kvferry.control import Acquire, CopyPrompt, Drain, Lease
 from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.keys import derive_namespace
+from kvferry.kvstore.daemon.erasing.shared_ledger import SharedLedger
 from kvferry.kvstore.daemon.pools import memory
 from kvferry.kvstore.disk import closed_formats, dirty_flags
 from kvferry.kvstore.objects.runs import folder_of
@@ -82,6 +83,23 @@ def test_sidecar_that_was_offline_during_a_tenant_erase_applies_it_from_the_obje
     wait_until(lambda: not any(count(salted).values()))
     put_in_all_tiers(away, count, salted)
     assert count_hits(start("new"), salted) == NUM_BLOCKS
+
+
+def test_upload_of_a_sidecar_that_has_yet_to_learn_of_an_erase_is_never_served(erase, start, count, monkeypatch):
+    """That sidecar may have just copied the blocks from another of its pools, or from the bucket."""
+    sync = SharedLedger.sync
+
+    async def sync_once(ledger):
+        return False if "unaware" in ledger._name and ledger.is_current else await sync(ledger)
+
+    monkeypatch.setattr(SharedLedger, "sync", sync_once)
+    unaware = start("unaware")
+    put_in_all_tiers(unaware, count, "another")
+    other = start("other")
+    assert erase([other], "--tenant=late")[0] == 0
+    put_in_all_tiers(unaware, count, "late")
+    assert count_hits(other, "another") == NUM_BLOCKS
+    assert count_hits(other, "late") == 0
 
 
 def test_sidecar_forgets_the_name_and_the_lookups_of_an_erased_tenant(erase, start, attach):
