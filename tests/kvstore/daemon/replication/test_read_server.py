@@ -52,6 +52,9 @@ def lending(node: CachePool, disk: Disk) -> ReadServer:
 class Disk(Shelf):
     """Gives a neighbour all at once."""
 
+    def may_have(self, root: BlockKey) -> bool:
+        return self.blocks > 0
+
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
     ) -> int:

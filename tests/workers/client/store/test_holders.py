@@ -16,8 +16,7 @@ from kvferry.types import Pin
 from kvferry.workers.lmcache import KvferryAdapter
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from tests.support.value_fleet import ValueFleet
-from tests.workers.client.store.test_order import HOUR, skewed
-from tests.workers.client.store.values import SMALL
+from tests.workers.client.store.values import HOUR, SMALL, skewed
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 OLD = b"old"

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
@@ -25,21 +24,11 @@ from kvferry.workers.client.store import values
 from kvferry.workers.session.holds import Hold
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing import markers
-from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
+from tests.workers.client.store.values import BLOCK, HOUR, SMALL, count_on_disk, make, skewed
 from tests.workers.conftest import SPEC, random_kv, run, wait_until
 
 OLD = make(2 * BLOCK, 1)
 NEW = make(2 * BLOCK, 2)
-HOUR = 3600 * 10**9
-
-
-@contextmanager
-def skewed(nanoseconds):
-    """Give the sidecars that start in this context a wrong clock."""
-    read = time.time_ns
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(time, "time_ns", lambda: read() + nanoseconds)
-        yield
 
 
 def drain(sidecar):
