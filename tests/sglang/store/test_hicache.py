@@ -105,6 +105,10 @@ def test_updated_weights_never_hit_older_kv(instances, model, tmp_path):
     assert count_hits(server, updated, "update") == 0
     wait_until(lambda: count_hits(server, updated, "update") == NUM_STORED, "the named weights use the store")
     update_weights(server, model, weight_version="default")
+    other = tiny_llama(tmp_path / "other", seed=2)
+    update_weights(server, other, weight_version="step-1")
+    assert count_hits(server, other, "update") == 0
+    update_weights(server, model, weight_version="default")
     assert count_hits(server, model, "update") == NUM_STORED
 
 

@@ -37,23 +37,30 @@ class Update:
 
 
 class NamedWeights:
-    """Remembers which weights the latest version has named. A checksum is None if the weights could not be read."""
+    """Remembers which weights each version has named. A checksum is None if the weights could not be read."""
 
     def __init__(self) -> None:
         self.version: str | None = None
-        self._checksum: int | None = None
+        self._checksums: dict[str, int | None] = {}
         self._incomplete_version: str | None = None  # A failed session has set it, so it has never named any weights.
 
     def record(self, version: str, checksum: int | None) -> None:
         self.version = version
-        self._checksum = checksum
+        self._checksums[version] = checksum
         self._incomplete_version = None
 
     def matches(self, version: str, checksum: int | None) -> bool:
-        return checksum is not None and (version, checksum) == (self.version, self._checksum)
+        return checksum is not None and version == self.version and checksum == self._checksums[version]
 
-    def judge(self, update: Update, version: str, checksum: int | None, *, all_match: bool) -> Outcome:
-        """Return the outcome of an update that has left ``version``. ``all_match`` is :meth:`matches` on all ranks."""
+    def is_free_for(self, version: str, checksum: int | None) -> bool:
+        """Return False if ``version`` is known to have named other weights, whose KV the stores may have under it."""
+        return checksum is None or self._checksums.get(version) in (None, checksum)
+
+    def judge(self, update: Update, version: str, checksum: int | None, *, all_match: bool, all_free: bool) -> Outcome:
+        """Return the outcome of an update that has left ``version``.
+
+        ``all_match`` is :meth:`matches` on all ranks, and ``all_free`` is :meth:`is_free_for`.
+        """
         if all_match and (update.is_named or not update.has_loaded):
             return Outcome.UNCHANGED
         is_new = version != update.version
@@ -61,7 +68,7 @@ class NamedWeights:
             if is_new:
                 self._incomplete_version = version
             return Outcome.UNIDENTIFIED
-        if is_new or (update.is_named and version == self._incomplete_version):
+        if all_free and (is_new or (update.is_named and version == self._incomplete_version)):
             self.record(version, checksum)
             return Outcome.NAMED
         return Outcome.UNIDENTIFIED

@@ -153,7 +153,8 @@ class Identity:
         version = str(get_serving().weight_version)
         checksum = read_checksum()
         all_match = weight_updates.is_true_on_all_ranks(self._named.matches(version, checksum))
-        outcome = self._named.judge(update, version, checksum, all_match=all_match)
+        all_free = weight_updates.is_true_on_all_ranks(self._named.is_free_for(version, checksum))
+        outcome = self._named.judge(update, version, checksum, all_match=all_match, all_free=all_free)
         if outcome is Outcome.UNIDENTIFIED:
             self._stale_version = version
         elif version == update.version:
