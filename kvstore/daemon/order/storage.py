@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import glob
 import logging
+import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +27,8 @@ from kvferry.common.waiting import move_on_after, wait_for_event, wait_until
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.disk.closed_formats import redate_records
+from kvferry.kvstore.disk.files import lock_for_sweep
+from kvferry.kvstore.disk.formats import list_formats, read_header
 from kvferry.kvstore.order import files
 from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Rows
 from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LEASE_KEY, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
@@ -56,7 +59,8 @@ class _Copy:
     A log file lists the puts and deletes of single keys. A state file lists bulk erases, such as of a tenant's data.
 
     Attributes:
-        is_ours: Whether the sidecar has locked the directory, and may write to it.
+        is_ours: Whether the sidecar may write to the directory.
+        is_adopted: Whether one of the sidecar's pools uses it. Otherwise it is ours while it has data that no sidecar uses.
         ends: How far the in-memory put log and delete log have each been synced to the log file.
         log_bytes: The size of the log file, or 0 if it must be rewritten from the start.
         lease_end: The time until which the sidecar may acknowledge puts without syncing their records. It is saved, so that after
@@ -67,6 +71,7 @@ class _Copy:
     directory: Path
     changed: asyncio.Event
     is_ours: bool = False
+    is_adopted: bool = False
     is_read: bool = False
     error: str = ""
     ends: tuple[int, ...] = (1, 1)
@@ -98,7 +103,7 @@ class Storage:
         self._order = order
         self._disk_dir = disk_dir
         self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        self._local = _Copy(socket_dir, order.watch(), is_ours=True)
+        self._local = _Copy(socket_dir, order.watch(), is_ours=True, is_adopted=True)
         self._copies: dict[Path, _Copy] = {}
         self._unstarted: asyncio.Queue[_Copy] = asyncio.Queue()
         self._progress = asyncio.Event()
@@ -152,6 +157,7 @@ class Storage:
         """
         for copy in map(self._ensure_copy, directories):
             copy.is_ours = True
+            copy.is_adopted = True
             copy.changed.set()
 
     async def reopen(self, directories: Sequence[Path], tier_bytes: int) -> None:
@@ -311,6 +317,9 @@ class Storage:
             try:
                 if not copy.is_read:
                     await self._read(copy)
+                if not copy.is_adopted:
+                    has_unused_data = await in_own_thread(partial(_has_unused_data, copy.directory))
+                    copy.is_ours = has_unused_data or copy.is_adopted
                 if copy.is_ours:
                     self._update_lease(copy)
                     await self._write_state(copy)
@@ -491,6 +500,16 @@ def _read_directory(directory: Path, on_progress: Callable[[], None]) -> tuple[S
         with contextlib.suppress(OSError):
             redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
     return state, files.read_file(directory / LOG_FILE, on_progress)
+
+
+def _has_unused_data(directory: Path) -> bool:
+    """Return whether a directory has a disk tier that no pool has open. A later pool would serve what has been deleted since."""
+    if not any(map(read_header, list_formats(directory))):
+        return False
+    if (lock := lock_for_sweep(directory)) is None:
+        return False
+    os.close(lock)
+    return True
 
 
 def find_directories(base: Path) -> list[Path]:

@@ -11,6 +11,7 @@ from kvferry import errors
 from kvferry.control import PinPrompt
 from kvferry.kvstore.daemon.order.holders import Holders
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.order.files import IS_DELETE, LOG_FILE, decode_records
 from kvferry.proto.codec import api
 from kvferry.types import Pin
 from kvferry.workers.lmcache import KvferryAdapter
@@ -80,6 +81,25 @@ def test_holder_keeps_a_delete_through_its_own_crash(fleet):
         fleet.sidecars["b"].kill()
     fleet.start("b", has_disk=True)
     assert fleet.connect("b").get_value("key") is None
+
+
+@pytest.mark.slow
+def test_sidecar_without_a_client_keeps_a_delete_through_its_restart(fleet):
+    fleet.start("a")
+    fleet.start("b", has_disk=True)
+    with fleet.connect("b") as holder:
+        holder.put_values(["key", "kept"], [OLD, OLD])
+        wait_until(lambda: (fleet.folder / "disk-b" / "blocks").read_bytes().count(OLD) == 2)
+    fleet.sidecars["b"].kill()
+    fleet.start("b", has_disk=True)
+    log = fleet.folder / "disk-b" / LOG_FILE
+    fleet.sidecars["b"].wait_until_ready()
+    fleet.connect("a").delete_value("key")
+    wait_until(lambda: log.exists() and any(decode_records(log.read_bytes())[1] & IS_DELETE))
+    fleet.sidecars["a"].kill()
+    fleet.sidecars["b"].kill()
+    fleet.start("b", has_disk=True)
+    assert fleet.connect("b").get_values(["key", "kept"]) == [None, OLD]
 
 
 @pytest.mark.slow
