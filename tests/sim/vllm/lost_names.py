@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import replace
 from unittest import mock
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.features import feature_set
 from kvferry.workers.vllm.features import ADAPTER, Place
@@ -16,6 +17,7 @@ from tests.support.engine_names.losses import list_cases, rename_name
 from tests.workers.vllm.engine_uses import read_sources
 
 _SIMULATED = (Place.CONNECTOR, Place.SCHEDULER, Place.WORKER)
+_NO_STORE_HIT = "the hit in the store is 0 instead of 32"
 
 
 def search(stride):
@@ -49,6 +51,8 @@ def _run(case):
             return "refused", "" if case.names[0] in str(error) else str(error)
         except (AttributeError, ImportError) as error:
             return "crashed", repr(error)
+    if any(call.args[0] == OptionalFeature.NAN_RECOVERY for call in report_off.call_args_list):
+        violations = [each for each in violations if each != _NO_STORE_HIT]  # KV that is not checked stays out of the store.
     if violations or case.need.is_optional:
         return "harmless", "; ".join(violations)
     is_reported = any(call.args[0] == case.feature and case.names[0] in call.args[1] for call in report_off.call_args_list)

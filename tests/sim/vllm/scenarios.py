@@ -461,9 +461,9 @@ async def core_hands_off_and_stores(world, send, prefill, decode):
     await _store(world, send, prefill, Job(prompt, 1))
     first = await send(prefill, "p", Job(prompt, 1), dict(_PREFILL)).done
     second = await send(decode, "d", Job(prompt, 3), first.params).done
-    _require(prefill.first_starts["p"], 32, "the hit in the store")
     _require(decode.first_starts["d"] >= 39, True, "whether the prompt was handed off")
     _require(len(second.tokens), 3, "the number of tokens")
+    _require(prefill.first_starts["p"], 32, "the hit in the store")
 
 
 @_scenario(_ENGINE)

@@ -164,8 +164,8 @@ def test_lower_traffic_class_takes_the_fast_path_only_for_one_frame(rig, traffic
     assert {batch.traffic for batch in batches} == {traffic}
 
 
-def test_abort_during_the_final_checksum_step_fails_sender_and_receiver(rig, policy, monkeypatch):
-    source = rig.source(policy)
+def test_abort_during_the_final_checksum_step_fails_sender_and_receiver(rig, monkeypatch):
+    source = rig.source(POLICIES[Path.SHM])  # TCP checks its bytes while it copies them, and has no such step.
     target = rig.target()
     started = Future()
     finish = checksummer.RunningChecksums.finish_inline

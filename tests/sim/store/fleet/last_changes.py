@@ -40,6 +40,6 @@ async def change_and_crash(world):
     # The reads may be in flight when the change begins.
     racing = [(each, calls.get, item) for each in clients if random.random() < 0.3]
     await world.run_calls([*racing, (author, change_and_kill, item)], 0.002)
-    if random.random() < 0.5:
+    if random.random() < 0.5 and not author.host.is_up:  # The client may have been killed first.
         author.host.clear_socket_dir()
     await world.run_calls([(each, calls.get, item) for each in world.list_clients() if each.owns(item)], 0.0)
