@@ -78,7 +78,7 @@ ARG FASTOKENS
 RUN --mount=from=source,source=/scripts,target=/mnt/scripts /mnt/scripts/install-engine-rdma
 RUN --mount=from=build-wheel,source=/dist,target=/dist --mount=from=source,source=/scripts,target=/mnt/scripts \
     /mnt/scripts/install --no-cache-dir --break-system-packages "$(ls /dist/kvferry-*.whl)[redis,object]" "${FASTOKENS}" \
- && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.session.attachment' \
+ && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.attachment' \
  && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; print("pyverbs:", choose_binding()[1])' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine

@@ -8,10 +8,8 @@ KV from a prefill to a decode instance. Read ``layout.py`` first, and then ``key
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING
 
-from kvferry._released.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
 from kvferry.common.version import read_version
 
 if TYPE_CHECKING:
@@ -54,8 +52,3 @@ __all__ = [
     "Weights",
     "__version__",
 ]
-
-
-# The import hook for released module paths must precede Python's own finders. Otherwise the path finder would load a second copy
-# of a moved package's submodules under their old names.
-sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS))

@@ -22,8 +22,8 @@ from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Record, StartPush
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner, prefill_owner
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.handoff.link import Link
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks, gather_or_cancel
 
 __all__ = ["LocalLink"]

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.value_heads import NONCE_BYTES, Header, read_keys, read_version
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.store.blocks import StoreSession, confirm_read, count_max_keys, probe
 from kvferry.workers.client.store.value_blocks import NewValue, Take
 from kvferry.workers.client.store.value_calls import ValueCalls
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import run_windowed
 
 _MAX_IN_FLIGHT = 8  # This stays below the sidecar's limit of 16 concurrent restores.

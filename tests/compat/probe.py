@@ -31,7 +31,7 @@ def prepare():
         del os.environ[name]
     os.environ["KVFERRY_NATIVE"] = "off"
     stubs.install()
-    from kvferry import options
+    from kvferry.common import options
     from tests.compat import stored_keys
 
     stored_keys.fake_sglang()
@@ -41,7 +41,7 @@ def prepare():
 
     def forbid_side_effects(event, _):
         if event in ("socket.connect", "socket.getaddrinfo", "subprocess.Popen"):
-            raise SystemExit(f"{event}: the command started without calling kvferry.options.parse")
+            raise SystemExit(f"{event}: the command started without calling kvferry.common.options.parse")
 
     typing.get_type_hints = functools.cache(typing.get_type_hints)  # It takes most of the time of each parse.
     stop_after_parsing.__wrapped__ = options.parse
@@ -49,7 +49,7 @@ def prepare():
     sys.addaudithook(forbid_side_effects)
 
 
-@functools.cache  # The releases share most of their options.
+@functools.cache
 def parse_command(argv, environ=()):
     """Return the configuration that a command line produces, or the output if it is rejected."""
     from kvferry.cli import main
@@ -90,28 +90,26 @@ def to_plain(value):
 
 
 def describe_rpcs():
-    """Describe every protobuf field, enum value and method, and the methods that the codec implements."""
+    """Describe every field, enum value and method of the admin API."""
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-    import kvferry
-    from kvferry.proto.codec import api, rpc
+    from kvferry.proto import admin_pb2
 
-    found = {"codec": {each.path: True for each in vars(api).values() if isinstance(each, rpc.Rpc)}}
-    for path in sorted(Path(kvferry.__file__).parent.glob("proto/*_pb2.py")):
-        file = FileDescriptorProto.FromString(importlib.import_module(f"kvferry.proto.{path.stem}").DESCRIPTOR.serialized_pb)
-        for message in file.message_type:
-            found[f"{file.package}.{message.name}"] = {
-                each.name: f"{'repeated ' * (each.label == each.LABEL_REPEATED)}{'optional ' * each.proto3_optional}"
-                f"{each.type_name or each.Type.Name(each.type)} = {each.number}"
-                for each in message.field
-            }
-        for choices in file.enum_type:
-            found[f"{file.package}.{choices.name}"] = {each.name: each.number for each in choices.value}
-        for service in file.service:
-            found[f"{file.package}.{service.name}"] = {
-                each.name: [each.client_streaming, each.input_type, each.server_streaming, each.output_type]
-                for each in service.method
-            }
+    found = {}
+    file = FileDescriptorProto.FromString(admin_pb2.DESCRIPTOR.serialized_pb)
+    for message in file.message_type:
+        found[f"{file.package}.{message.name}"] = {
+            each.name: f"{'repeated ' * (each.label == each.LABEL_REPEATED)}{'optional ' * each.proto3_optional}"
+            f"{each.type_name or each.Type.Name(each.type)} = {each.number}"
+            for each in message.field
+        }
+    for choices in file.enum_type:
+        found[f"{file.package}.{choices.name}"] = {each.name: each.number for each in choices.value}
+    for service in file.service:
+        found[f"{file.package}.{service.name}"] = {
+            each.name: [each.client_streaming, each.input_type, each.server_streaming, each.output_type]
+            for each in service.method
+        }
     return found
 
 
@@ -119,8 +117,8 @@ def describe_metrics():
     """Map each metric that the router, the sidecar or the vLLM connector registers to its type and labels."""
     from prometheus_client import Counter, Gauge, Histogram
 
-    from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
-    from kvferry.workers.vllm import stats
+    from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
+    from kvferry.workers.vllm.metrics import stats
 
     with mock.patch("prometheus_client.CollectorRegistry.register") as register:
         Metrics()
@@ -133,7 +131,7 @@ def describe_metrics():
 
 def describe_connector():
     """Show how the connector reads every setting, and how it reads and writes every key of ``kv_transfer_params``."""
-    from kvferry.workers.vllm.params import Source, name_for_others, source_of, told_by
+    from kvferry.workers.vllm.handoff.params import Source, build_response_params, get_transfer_id, source_of
     from kvferry.workers.vllm.settings import settings_of
 
     settings = {"socket_dir": "/run/p-{rank}", "store_dir": "/run/s-{rank}", "listen": "127.0.0.1:7400", "most_ranks": 4}
@@ -150,14 +148,14 @@ def describe_connector():
     return {
         "settings with a managed sidecar": to_plain(settings_of(managed)),
         "packed decode request": to_plain(packed),
-        "resumed response": told_by(source_of(params | {"remote_outputs": 5}), [4]),
-        "packed response": told_by(packed, [4]),
+        "resumed response": build_response_params(source_of(params | {"remote_outputs": 5}), [4]),
+        "packed response": build_response_params(packed, [4]),
         "settings of data-parallel rank 2": to_plain(settings_of(newer, 2).of_rank(1, 2)),
-        "pipeline response": told_by(stages, [4]),
-        "pipeline decode request": to_plain(source_of(told_by(stages, [4]))),
+        "pipeline response": build_response_params(stages, [4]),
+        "pipeline decode request": to_plain(source_of(build_response_params(stages, [4]))),
         "settings of rank 1": {name: to_plain(getattr(parsed, name)) for name in settings},
-        "prefill request": [name_for_others({"do_remote_decode": True, **more}, "r") for more in ({}, {"transfer_id": "t"})],
-        "prefill response": told_by(Source("e", ("p:1", "p:2"), "r", tokens=32, may_share=True), [4, 5]),
+        "prefill request": [get_transfer_id({"do_remote_decode": True, **more}, "r") for more in ({}, {"transfer_id": "t"})],
+        "prefill response": build_response_params(Source("e", ("p:1", "p:2"), "r", tokens=32, may_share=True), [4, 5]),
         "decode request": to_plain(source_of(params)),
         "concurrent decode request": to_plain(source_of(params | {"transfer_id": "t", "may_share": True})),
     }
@@ -205,7 +203,7 @@ def describe_engine_messages():
 def describe_deployment():
     """Describe the entry points, the pip extras, the variables that have no flag, and the Helm chart's values."""
     import kvferry
-    from kvferry.options import PROCESS_VARIABLES
+    from kvferry.common.options import PROCESS_VARIABLES
 
     root = Path(kvferry.__file__).parents[1]
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
@@ -259,8 +257,7 @@ def reuse_parsers(build_parser):
 
 
 def main():
-    from kvferry import options
-    from kvferry.aliases import MOVED_NAMES
+    from kvferry.common import options
 
     gc.set_threshold(200_000)
     prepare()
@@ -268,17 +265,11 @@ def main():
     options._resolve = functools.cache(options._resolve)
     options._build_parser = reuse_parsers(options._build_parser)
     options._build_short_help = lambda *_: None
-    targets = [new for names in (*snapshots.load_dissolved().values(), *MOVED_NAMES.values()) for new in names.values()]
-    exports = dict.fromkeys(name for release in snapshots.RELEASES for name in snapshots.load("python", release))
     observed = {
-        "targets": {name: python_api.describe_name(name) for name in targets},
-        "python": {name: python_api.describe_name(name) for name in exports},
+        "python": {name: python_api.describe_name(name) for name in snapshots.load("python", snapshots.LATEST)},
         "options": {
-            release: {
-                name: {text: read_option(name, option, text) for text in option["values"]}
-                for name, option in snapshots.load("options", release).items()
-            }
-            for release in snapshots.RELEASES
+            name: {text: read_option(name, option, text) for text in option["values"]}
+            for name, option in snapshots.load("options", snapshots.LATEST).items()
         },
     }
     print(json.dumps(observed | {name: describe() for name, describe in SECTIONS.items()}))

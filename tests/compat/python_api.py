@@ -15,9 +15,6 @@ from operator import attrgetter
 from pathlib import Path
 from unittest import mock
 
-# Attributes that held a function, and whose alias now leads to a method. test_run_members.py calls and assigns them.
-_CALLBACKS = ("Run.recall", "Run.client_read_at")
-
 
 def describe_name(name):
     """Describe ``module`` or ``module:Name``, or return the reason why it cannot be imported."""
@@ -46,32 +43,8 @@ def describe(value):
             members["()"] = _format_parameters(value)
     elif not getattr(value, "_is_protocol", False) and (constructor := members.get("__init__") or members.get("__new__")):
         members["()"] = constructor
-    _resolve_renames(value, members)
     protocols = ("__call__", "__len__", "__iter__", "__contains__", "__getitem__", "__enter__", "__aenter__")
     return {name: text for name, text in members.items() if not name.startswith("_") or name in protocols}
-
-
-def _resolve_renames(cls, members):
-    """Describe each member alias by its target, and give renamed parameters their released names."""
-    aliases = sys.modules.get("kvferry._released.aliases") or sys.modules.get("kvferry.aliases")
-    table = getattr(aliases, "RENAMED_MEMBERS", {})  # Version 0.1 has no aliases.
-    for old, new in table.get(cls.__module__, {}).get(cls.__name__, {}).items():
-        member, _, parameter = old.removesuffix(")").partition("(")
-        if parameter:
-            key = "()" if member == "__init__" else member
-            members[key] = re.sub(rf"\b{new}\b", parameter, members[key])
-        elif ":" in new:
-            members[member] = describe_name(new)["()"]
-        elif member in members and f"{cls.__name__}.{member}" not in _CALLBACKS:
-            owner, _, name = new.rpartition(".")
-            members[member] = (describe(_find_type(cls, owner)) if owner else members).get(name, "missing")
-
-
-def _find_type(cls, attribute):
-    """Return the class of an attribute. Other annotations of ``cls`` may name types that only a type checker imports."""
-    base = next(each for each in cls.__mro__ if attribute in inspect.get_annotations(each))
-    annotation = inspect.get_annotations(base)[attribute]
-    return getattr(sys.modules[base.__module__], annotation) if isinstance(annotation, str) else annotation
 
 
 def format_signature(value):

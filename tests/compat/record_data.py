@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from kvferry.control import Acquire
-from kvferry.kvstore.placements import InventoryReport
+from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api

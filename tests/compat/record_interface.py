@@ -1,6 +1,7 @@
 """Records the interface of the latest release. snapshots.py shows how to run it on that release."""
 
 import importlib
+import re
 
 from tests.compat import probe, python_api, routes, snapshots
 
@@ -37,7 +38,7 @@ SAMPLES = {
     "rdma_queue_depth": ["8192"],
 }
 # Options that take other values than their namesakes in other commands.
-SAMPLES_BY_COMMAND = {("init", "router"): ["router.example:9000"]}
+SAMPLES_BY_COMMAND = {("bench scale", "blocks"): ["64Ki"], ("init", "router"): ["router.example:9000"]}
 SAMPLES_BY_METAVAR = {
     "DURATION": ["2m"],
     "FRACTION": ["0.25"],
@@ -56,17 +57,22 @@ SAMPLES_BY_METAVAR = {
     "SIZE": ["3GiB"],
     "URL": ["http://a.example:8100/v1"],
 }
+DOCUMENTED_BENCHMARKS = ["collective", "directory", "handoff", "reuse", "router", "scale", "sglang", "transfer", "turns", "vllm"]
 # Options that are valid only together with others.
 NEEDS = {"prefill": ["decode"], "decode": ["prefill"]}
 
 
 def list_exports():
-    for top in ("kvferry", "kvstore", "proto", "router", "transfer", "workers"):
-        for path in (routes.ROOT / top).rglob("*.py"):
-            if "\n__all__" in path.read_text():
-                dotted = ".".join(path.relative_to(routes.ROOT).with_suffix("").parts).removeprefix("kvferry.")
-                module = f"kvferry.{dotted}".removesuffix(".__init__")
-                yield from (f"{module}:{name}" for name in importlib.import_module(module).__all__)
+    """Yield the names of the supported modules, which the table in docs/reference/compatibility.md lists."""
+    page = (routes.ROOT / "docs/reference/compatibility.md").read_text()
+    table = "\n".join(line for line in page.partition("## Supported Python API")[2].splitlines() if line.startswith("|"))
+    for prefix, choices in re.findall(r"`(kvferry[\w.]*)(?:\{([\w,]+)\})?`", table):
+        for name in (prefix + choice for choice in choices.split(",")):
+            module, _, attribute = name.rpartition(".")
+            if attribute[0].isupper() or name == "kvferry.cli.main":
+                yield f"{module}:{attribute}"
+            else:
+                yield from (f"{name}:{each}" for each in importlib.import_module(name).__all__)
 
 
 def choose_samples(command, option):
@@ -81,7 +87,7 @@ def choose_samples(command, option):
 
 def describe_options(command, config):
     """Yield an entry for each flag of a command, with the values that sample texts parse to."""
-    from kvferry.options import grouped_options
+    from kvferry.common.options import grouped_options
 
     options = {option.name: option for group in grouped_options(config).values() for option in group}
     for option in options.values():
@@ -104,7 +110,8 @@ def list_commands():
 
     yield from ((name, command.config) for name, command in _COMMANDS.items() if command.config)
     yield "blocks", blocks.StatesConfig
-    for group, actions in {"bench": benches._BENCHES, "blocks": blocks._ACTIONS, "sim": sim.ACTIONS}.items():
+    shown = {name: benches._BENCHES[name] for name in DOCUMENTED_BENCHMARKS}
+    for group, actions in {"bench": shown, "blocks": blocks._ACTIONS, "sim": sim.ACTIONS}.items():
         yield from ((f"{group} {name}", action.config) for name, action in actions.items())
 
 

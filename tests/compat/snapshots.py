@@ -1,13 +1,13 @@
 """Reads, writes and compares the JSON snapshots in ``released/COMMIT/``.
 
 The checks need ``redis-server``, but neither an engine nor git history. The HTTP check has no real workers, so it leaves the
-fields of completions and of per-node admin data to the router's tests. ``tests/compat/wire`` covers recorded messages.
+fields of completions and of per-node admin data to the router's tests.
 
-Fix a failure in the code, never in the snapshots. To record a new release, add its commit to ``RELEASES`` and a table to
-``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
+Fix a failure in the code, never in the snapshots. To record a new release, add its commit to ``RELEASES``. Then run the
+recorders in an export of that commit. Keep the stored data of every release, and the interface of only the latest::
 
     checkout=$PWD
-    mkdir ../release && git archive 97bb76ba | tar -x -C ../release && cd ../release
+    mkdir ../release && git archive b9dbf204c | tar -x -C ../release && cd ../release
     rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
     export PYTHONPATH=$PWD
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
@@ -17,16 +17,15 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
     "$checkout/.venv/bin/python" -m tests.compat.trails record
     "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.36.0/bin/python"
 
-Also copy each ``unreleased.json`` under ``tests/compat/wire`` to the release's name. Only the first two releases stored each
-rank's heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.
+Only the first two releases stored each rank's heads separately: ``record_shards COMMIT`` runs in their exports, with that
+release's ``router`` extra installed.
 """
 
 import json
-import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba")
+RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba", "b9dbf204c")
 FIRST = RELEASES[0]
 LATEST = RELEASES[-1]
 
@@ -59,8 +58,3 @@ def find_changes(old, new, path=""):
             yield from find_changes(*pair, path)
     elif old != new:
         yield f"{path}: was {old!r}, is {new!r}"
-
-
-def load_dissolved():
-    """Return the dissolved names and their replacements, by the last release that had them."""
-    return tomllib.loads((RELEASED.parent / "dissolved.toml").read_text())

@@ -10,13 +10,13 @@ from unittest import mock
 
 import numpy as np
 
-from kvferry.digest import Field, hash_values, with_field
+from kvferry.common.protocol.digest import Field, hash_values, with_field
 from kvferry.keys import Fingerprint, block_keys, derive_namespace
 from kvferry.layout import FUSED, DType, Layout
 from kvferry.workers.client.manifest import Handle
 from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.store.chains import Chains
 from tests.compat.snapshots import RELEASED
 
@@ -110,7 +110,7 @@ def build_sglang_spec(case):
     context.get_model.return_value = model
     context.get_parallel.return_value = rank
     hicache = importlib.import_module("kvferry.workers.sglang.hicache")
-    importlib.import_module("kvferry.workers.sglang.identity").get_identity.cache_clear()
+    importlib.import_module("kvferry.workers.sglang.identity.weights").get_identity.cache_clear()
     pages = [np.empty((2, 1, 64), np.uint8)] * 4
     with mock.patch.object(hicache, "view_host_pool", return_value=pages), mock.patch.object(hicache, "PartClient") as client:
         hicache.KvferryStorage(rank).register_mem_pool_host(pool)

@@ -12,8 +12,8 @@ from kvferry import Client, KVSpec
 from kvferry.control import Acquire, ListPrompts, Seal
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
+from kvferry.workers.attachment import attach_memory
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
-from kvferry.workers.session.attachment import attach_memory
 from tests.kvstore.daemon.conftest import POOL, Worker
 from tests.workers.conftest import Sidecar
 

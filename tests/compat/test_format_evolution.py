@@ -9,10 +9,10 @@ import pytest
 
 from kvferry.errors import ConfigError, VersionMismatchError
 from kvferry.keys import Fingerprint, block_keys
+from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.kvstore.disk import records
 from kvferry.kvstore.disk.files import DiskFiles, DiskFolder
 from kvferry.kvstore.objects.runs import folder_of
-from kvferry.kvstore.placements import InventoryReport
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.layout import Layout
 from kvferry.proto import types_pb2

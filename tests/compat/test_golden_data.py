@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from kvferry.keys import namespace_label
+from kvferry.kvstore.directory.placements import InventoryReport, Replica
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records, tenant_of
-from kvferry.kvstore.placements import InventoryReport, Replica
 from kvferry.kvstore.redis_directory import RedisDirectory
 from tests.compat import golden, snapshots
 from tests.kvstore.directory.redis_rig import SingleRig

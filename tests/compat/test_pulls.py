@@ -21,7 +21,7 @@ INFO = worker_info(Role.STORE, context=1024)
 @pytest.mark.parametrize("path", ["tcp", "shm"])
 @pytest.mark.parametrize("is_source_old", [False, True], ids=["from new", "from old"])
 async def test_read_between_releases_is_a_miss_whose_reason_is_the_version(tmp_path, is_source_old, path):
-    within = released.check_out(tmp_path / "released", released.COMMITS[-1])
+    within = released.check_out(tmp_path / "released", released.LATEST)
     socket = tmp_path / "directory.sock"
     keys = draw_keys("read", 20)
     flags = "--store-bytes=4MiB", f"--path={path}"

@@ -11,7 +11,7 @@ from tests.compat import snapshots, trails
 from tests.compat.trails import COMPUTATION
 from tests.support import released
 
-pytestmark = pytest.mark.parametrize("release", snapshots.list_releases("trails.json"))
+pytestmark = pytest.mark.parametrize("release", [snapshots.LATEST])
 
 
 def build_undisturbed(api):

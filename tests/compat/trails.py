@@ -10,8 +10,8 @@ import msgspec
 
 from kvferry.common.protocol import trails as protocol
 from kvferry.common.protocol.trails import FIELD, Action, Output, Record
-from kvferry.router.api.sse import split_events  # Earlier releases run this script too.
 from kvferry.router.backends.proxy.resume.trail import Trail, split_withheld
+from kvferry.router.payloads.sse import split_events
 from kvferry.workers.resume.stream import Stream
 
 # An event of each API. The instance's number replaces each #, and a token's text replaces $.

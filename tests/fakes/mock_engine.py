@@ -30,8 +30,8 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.security.members import configure_member
 from kvferry.types import decode_owner, prefill_owner
+from kvferry.workers.attachment import DaemonBlocks, keep_attached
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.session.attachment import DaemonBlocks, keep_attached
 
 MODULE = "tests.fakes.mock_engine"
 _NUM_BYTE_TOKENS = 256

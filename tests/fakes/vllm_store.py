@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from kvferry.control import OpenRank
 from kvferry.proto.codec import api
 from kvferry.types import Role
-from kvferry.workers.session.attachment import request_pool
+from kvferry.workers.attachment import request_pool
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import RankStore

@@ -34,7 +34,7 @@ from kvferry.proto.codec import api, places, rpc
 from kvferry.proto.codec.errors import CODES
 from kvferry.stored import Lookup, StoredPrompts
 from kvferry.types import BlockId, OwnerId, Path, RequestId
-from tests.compat.wire.messages import kinds
+from tests.proto.example_messages import kinds
 from tests.transfer.layouts import any_layouts
 
 RPCS = [getattr(api, name) for name in api.__all__]

@@ -15,8 +15,8 @@ from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint, Namespace, block_keys
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, OwnerId, decode_owner, prefill_owner
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.reference.sequence import Listener
-from kvferry.workers.session.attachment import Attachment
 from tests.sim.data_net import Violation
 from tests.sim.model import KvMemory, next_token, states
 

@@ -60,9 +60,9 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.send import scheduler
 from kvferry.transfer.send.link import Link
 from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, Path, Role, Verify
+from kvferry.workers import attachment as attachment_module
+from kvferry.workers.attachment import Attachment, keep_attached
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.session import attachment as attachment_module
-from kvferry.workers.session.attachment import Attachment, keep_attached
 from tests.sim.channels import ChannelNet
 from tests.sim.checked_store import CheckedStore, WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
@@ -177,7 +177,7 @@ class Host:
         _ = self.worker.start(self._run_worker(self.worker))
 
     def attach_memory(self, attached: Attached) -> tuple[Any, Doorbell]:
-        """As ``workers.session.attachment.attach_memory``."""
+        """As ``workers.attachment.attach_memory``."""
         assert self.node is not None
         ring = self.node.doorbell()
         if ring is None or ring[0] != attached.attachment or self.node.address != attached.address:

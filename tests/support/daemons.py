@@ -36,7 +36,7 @@ from kvferry.router.main import DirectoryService
 from kvferry.transfer.native import Doorbell
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, Role
-from kvferry.workers.session.attachment import attach_memory
+from kvferry.workers.attachment import attach_memory
 from tests.support.preloading import preload_sidecar
 
 __all__ = [

@@ -10,6 +10,7 @@ from tests.support.daemons import ROOT
 
 COMMIT = "0a052db"
 COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba")
+LATEST = "b9dbf204c"  # 0.8
 _FULL_DIGEST = """
 
 def _hash_shard(shard):

@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
 _FILES = (
     *(".gitattributes", ".git_archival.txt", ".gitignore", "LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setup.py"),
-    *("scripts/version.py", "kvferry/__init__.py", "kvferry/_released/aliases.py", "kvferry/common/values.py"),
+    *("scripts/version.py", "kvferry/__init__.py", "kvferry/common/values.py"),
     "kvferry/common/version.py",
 )
 _ENVIRONMENT = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1", "CXX": "false"}  # The core is not built.

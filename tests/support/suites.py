@@ -9,7 +9,6 @@ import pytest
 # Directories and files that are slow as a whole. Individual tests use `pytest.mark.slow`.
 SLOW_PATHS = (
     "tests/compat/test_credentials.py",
-    "tests/compat/test_vllm_guide.py",
     "tests/kvferry/bench/test_reuse.py",
     "tests/kvferry/cli/test_doctor.py",
     "tests/kvferry/sim/test_arrangements.py",

@@ -26,6 +26,7 @@ from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import Role
+from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
 from kvferry.workers.client.memory.aliasing import require_no_conflicts, require_tied_head
 from kvferry.workers.client.memory.arrays import (
@@ -43,7 +44,6 @@ from kvferry.workers.client.memory.stream import BlockStream
 from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Bytes
-from kvferry.workers.session.attachment import Attachment, request_pool
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking, run_windowed, settle
 

@@ -16,6 +16,7 @@ from kvferry.proto.codec import rpc
 from kvferry.proto.codec.handoff import CallPeer, Rank, ReleasedService
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.direct.receiver import DirectReceiver
 from kvferry.workers.handoff.link import Link, Outbox, SidecarLink
@@ -23,7 +24,6 @@ from kvferry.workers.handoff.memory import Memory
 from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
 from kvferry.workers.handoff.shared_channel import SharedChannel
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
 
 if TYPE_CHECKING:

@@ -20,6 +20,7 @@ from kvferry.kvstore.arena import Arena
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.security.members import configure_member
+from kvferry.workers.attachment import Attachment, DaemonBlocks, keep_attached
 from kvferry.workers.file_digests import note_checkpoint, require_unchanged, start_hashing
 from kvferry.workers.models import fingerprint, resolve_model, weight_files
 from kvferry.workers.reference.engine import Engine, EngineLimits
@@ -27,7 +28,6 @@ from kvferry.workers.reference.kv_cache import KvCache, layout_of
 from kvferry.workers.reference.loader import LoadedModel, load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.session.attachment import Attachment, DaemonBlocks, keep_attached
 
 __all__ = ["run"]
 

@@ -32,7 +32,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.transfer.plan import require_same_fingerprint
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, is_probe, prefill_owner
-from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.attachment import Attachment
 
 if TYPE_CHECKING:
     from kvferry.workers.reference.engine import Engine

@@ -13,7 +13,7 @@ from kvferry.control import OpenRank, RankPools
 from kvferry.kvstore.socket_paths import allow_sidecar
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.workers.session.attachment import request_pool
+from kvferry.workers.attachment import request_pool
 
 __all__ = ["RankEndpoint", "Services"]
 

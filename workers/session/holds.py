@@ -18,7 +18,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.value_batches import CommitValues, HeldValues, LeaseValues, ReserveValues
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, member_owner
-from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
 
 __all__ = ["Hold"]

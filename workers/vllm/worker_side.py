@@ -23,10 +23,10 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import RequestId, Role
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.adapters import describe_gpu
 from kvferry.workers.device.base import Device
 from kvferry.workers.features import report_off
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups

@@ -37,7 +37,7 @@ from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, OwnerId, Role
-from kvferry.workers.session.attachment import attach_memory
+from kvferry.workers.attachment import attach_memory
 from kvferry.workers.session.embedded import EmbeddedSidecar
 
 __all__ = ["DiskRow", "run"]

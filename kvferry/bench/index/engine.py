@@ -22,7 +22,7 @@ from kvferry.layout import Layout
 from kvferry.node import ShardFormat, WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import RequestId, Role
-from kvferry.workers.session.attachment import request_pool
+from kvferry.workers.attachment import request_pool
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher

@@ -24,7 +24,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import NodeAddress, OwnerId, Role
-from kvferry.workers.session.attachment import Attachment, Session, request_pool
+from kvferry.workers.attachment import Attachment, Session, request_pool
 
 R = TypeVar("R")
 

@@ -21,7 +21,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import decode_owner, prefill_owner
-from kvferry.workers.session.attachment import Attachment, keep_attached
+from kvferry.workers.attachment import Attachment, keep_attached
 
 __all__ = ["LAYOUT", "MODEL", "TOKEN_BYTES", "write_tokenizer"]
 

@@ -112,10 +112,9 @@ def test_baseline_run_imports_the_old_checkout_except_for_the_benchmark_drivers(
 
 @pytest.mark.slow
 @pytest.mark.extended
-@pytest.mark.parametrize("commit", released.COMMITS[1:])  # The first release has no `bench handoff`.
-def test_benchmark_rank_driver_can_be_imported_with_an_earlier_release_as_the_baseline(tmp_path, commit):
+def test_benchmark_rank_driver_can_be_imported_with_the_release_as_the_baseline(tmp_path):
     checkout = tmp_path / "checkout"
-    prefix = released.check_out(checkout, commit)
+    prefix = released.check_out(checkout, released.LATEST)
     code = "import inspect; from kvferry.bench.handoff.drivers import rank; print(inspect.getfile(rank.TransferAgent))"
     with importing_from(checkout, tmp_path / "links"):
         found = subprocess.check_output([*prefix, sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)

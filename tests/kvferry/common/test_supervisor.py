@@ -51,7 +51,7 @@ OWNED = {
     "workers.handoff.direct.nixl:_Source.run",
     "workers.resume.server_sockets:SocketGroup._serve_scope.fill_inbox",
     "workers.resume.server_sockets:_forward",
-    "workers.session.attachment:keep_attached",
+    "workers.attachment:keep_attached",
     "workers.sglang.handoff.decode:DecodeManager._recompute",
     "workers.vllm.handoff.agent:TransferAgent.wait_for_layers",
     "workers.vllm.server.shutdown:_hold",

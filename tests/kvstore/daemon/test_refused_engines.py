@@ -16,7 +16,7 @@ from kvferry.proto.codec import api
 from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.types import Role
-from kvferry.workers.session.attachment import request_pool
+from kvferry.workers.attachment import request_pool
 from tests.fakes.cluster import serving
 from tests.kvstore.daemon.cluster import cluster_in
 from tests.support.daemons import LAYOUT, Worker, eventually, worker_info

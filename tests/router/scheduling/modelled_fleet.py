@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.scheduling.joint import Joint
+from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.plugins import GuardedPolicy
 from kvferry.router.scheduling.policy import Choice, Demand, Failures
@@ -29,7 +29,7 @@ class Fleet:
         self.registry = Registry()
         self.now = 0.0
         self.rng = Random(0)
-        self.scheduler = Scheduler(self.registry, policy or Joint())
+        self.scheduler = Scheduler(self.registry, policy or LeastCost())
         roles = {"p": Role.PREFILL, "d": Role.DECODE}
         self.instances = {
             name: Instance(name, roles[name[0]], ("m",), KvFormat(engine=VLLM), standalone=True, rack=name[1:])

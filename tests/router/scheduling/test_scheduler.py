@@ -1,4 +1,4 @@
-"""The estimates, the joint policy and plug-ins, driven through the scheduler with known engine and link speeds."""
+"""The estimates, the least-cost policy and plug-ins, driven through the scheduler with known engine and link speeds."""
 
 import math
 from collections import Counter
@@ -14,14 +14,14 @@ from kvferry.router.fleet.instances import VLLM, Pair
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.payloads.bodies import measure_prompt
 from kvferry.router.request.feedback import Feedback
-from kvferry.router.scheduling.joint import Joint
+from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.policy import Choice, Demand, Failures
 from tests.router.scheduling.modelled_fleet import BANDWIDTH, KV_BYTES, STEP, Fleet, guard, time_prefill
 
 ERROR = PeerUnavailableError("down")
-each_policy = pytest.mark.parametrize("policy", [Joint(), LeastLoad()])
+each_policy = pytest.mark.parametrize("policy", [LeastCost(), LeastLoad()])
 
 
 @pytest.mark.parametrize("scale", [0.1, 1, 300])
@@ -121,7 +121,7 @@ def test_failures_and_cooldowns_outweigh_cache_hits(policy):
 def test_decode_instance_prefills_locally_to_avoid_a_prefill_queue_only_if_the_tpot_target_allows(
     objective, needs_handoff, prefill
 ):
-    fleet = Fleet("p d", Joint(objective)).train()
+    fleet = Fleet("p d", LeastCost(objective)).train()
     for _ in range(3):
         fleet.place(needs_handoff=True)
     assert fleet.choose(needs_handoff=needs_handoff).pair.prefill.name == prefill
@@ -132,14 +132,14 @@ def test_scheduler_disaggregates_to_meet_the_tpot_limit_even_with_a_very_long_pr
     fleet.place(needs_handoff=True).prefill.backlog.prefills.busy_until += 1000
     local = fleet.choose()
     assert local.pair.is_aggregated
-    fleet.scheduler.policy = Joint(fleet.choose(needs_handoff=True).prediction.tpot * 1.01)
+    fleet.scheduler.policy = LeastCost(fleet.choose(needs_handoff=True).prediction.tpot * 1.01)
     assert not fleet.choose().pair.is_aggregated
 
 
 @pytest.mark.parametrize(("age", "is_local"), [(0.1, False), (0.7, True)])
 def test_decode_instance_does_not_prefill_if_a_running_request_could_then_miss_its_tpot_target(age, is_local):
     """Responses end after 10 or 49 steps of 20 ms. A stall of 0.95 s leaves them within 50 ms only after 32 steps."""
-    fleet = Fleet("p d", Joint(0.05)).train()
+    fleet = Fleet("p d", LeastCost(0.05)).train()
     for _ in range(32):
         fleet.scheduler.get_profile(fleet.instances["d"]).output_steps.add(10)
     running = fleet.place(needs_handoff=True)
@@ -230,7 +230,7 @@ def test_stored_prefix_is_fetched_only_over_a_fast_link(bandwidth, num_uncached)
 
 
 def test_new_prefix_avoids_a_recently_busy_instance_whose_queue_is_empty():
-    fleet = Fleet("p1 p2 d1", Joint(prefills_on_decodes=False)).train()
+    fleet = Fleet("p1 p2 d1", LeastCost(prefills_on_decodes=False)).train()
     for _ in range(3):
         fleet.now += 100
         flight = fleet.place(hit_ratios={"p1": 0.4})

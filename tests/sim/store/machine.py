@@ -41,10 +41,11 @@ from kvferry.proto.codec import framed, rpc
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Path as DataPath
+from kvferry.workers import attachment
 from kvferry.workers.client import operations
 from kvferry.workers.client.sidecar import jobs
 from kvferry.workers.client.store import blocks as store
-from kvferry.workers.session import attachment, holds
+from kvferry.workers.session import holds
 from tests.sim.channels import ChannelNet
 from tests.sim.control_net import TICK
 from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport

@@ -22,9 +22,9 @@ from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
-from kvferry.workers import engine_check
+from kvferry.workers import attachment, engine_check
 from kvferry.workers.handoff import link
-from kvferry.workers.session import attachment, endpoint
+from kvferry.workers.session import endpoint
 from kvferry.workers.vllm import connector, metadata
 from kvferry.workers.vllm.audit import hooks  # noqa: F401 - an import during a run would keep that run's clock
 from kvferry.workers.vllm.cache import rank

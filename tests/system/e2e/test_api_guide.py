@@ -5,13 +5,15 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.support import released
+from tests.support.daemons import ROOT
+
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "reference/api.md").read_text()
+GUIDE = "docs/reference/api.md"
 PROMPT = "The guide to the admin API looks for this prompt in the cache."  # 62 tokens, so 3 blocks
 
 
@@ -23,8 +25,12 @@ PROMPT = "The guide to the admin API looks for this prompt in the cache."  # 62 
         ("import", "6 blocks pinned on prefill-0, decode-0"),
     ],
 )
-def test_api_guide_example_runs(shared_cluster, start, expected):
-    [(language, code)] = re.findall(rf"```(\w+)\n({start} .*?)```", GUIDE, re.DOTALL)
+@pytest.mark.parametrize("is_released", [False, True], ids=["current", "released"])
+def test_api_guide_example_runs(shared_cluster, tmp_path, is_released, start, expected):
+    if is_released:
+        released.extract(tmp_path, released.LATEST, GUIDE)
+    guide = ((tmp_path if is_released else ROOT) / GUIDE).read_text()
+    [(language, code)] = re.findall(rf"```(\w+)\n({start} .*?)```", guide, re.DOTALL)
     if language == "sh" and not shutil.which(start):
         pytest.skip(f"{start} is not installed")
     shared_cluster.complete(prompt=PROMPT, max_tokens=2, ignore_eos=True).raise_for_status()

@@ -16,11 +16,11 @@ from kvferry.control import PrefillWork
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE
 from kvferry.types import RequestId, Role
+from kvferry.workers.attachment import Attachment, keep_attached
 from kvferry.workers.reference import main
 from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.session.attachment import Attachment, keep_attached
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
 from tests.support.daemons import LAYOUT, Daemon, directory_server, eventually, worker_info

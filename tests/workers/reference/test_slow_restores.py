@@ -20,11 +20,11 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.proto.codec import api
 from kvferry.types import Epoch, GrantId, RequestId, decode_owner, prefill_owner
+from kvferry.workers.attachment import Attachment, DaemonBlocks, keep_attached
 from kvferry.workers.reference.engine import Engine, EngineLimits
 from kvferry.workers.reference.kv_cache import KvCache, layout_of
 from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
-from kvferry.workers.session.attachment import Attachment, DaemonBlocks, keep_attached
 from tests.support.daemons import FINGERPRINT, LocalDaemon, all_free, directory_server, eventually, worker_info
 from tests.support.tiny_models import tiny_llama
 from tests.workers.reference.engine_rig import Recorder

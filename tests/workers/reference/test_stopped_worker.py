@@ -20,12 +20,12 @@ from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.pools.base import WorkerSession
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId, Role
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.reference import main
 from kvferry.workers.reference.engine import Engine
 from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.session.attachment import Attachment
 from tests.kvstore.daemon.replication.peers import daemons
 from tests.support.tiny_models import tiny_llama
 

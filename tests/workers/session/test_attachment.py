@@ -17,8 +17,8 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.arena import attach_arena
 from kvferry.proto.codec import api
 from kvferry.types import OwnerId
-from kvferry.workers.session import attachment as attachment_module
-from kvferry.workers.session.attachment import Attachment, keep_attached
+from kvferry.workers import attachment as attachment_module
+from kvferry.workers.attachment import Attachment, keep_attached
 from tests.support.daemons import Daemon, all_free, directory_server, eventually, worker_info
 
 

@@ -5,7 +5,7 @@ import pytest
 
 from kvferry.errors import CancelledByCallerError, ConfigError, DeadlineExceededError, PeerUnavailableError
 from kvferry.proto.codec import api
-from kvferry.workers.session.attachment import Attachment, keep_attached, request_pool
+from kvferry.workers.attachment import Attachment, keep_attached, request_pool
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import Tasks, settle
 

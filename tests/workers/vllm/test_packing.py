@@ -18,7 +18,7 @@ from kvferry.workers.vllm.handoff.params import Source, build_response_params, s
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.packing.pieces import BlockTable, Layer, Model, Part
 from kvferry.workers.vllm.topology import Sharding
-from tests.compat.wire.messages import kinds
+from tests.proto.example_messages import kinds
 
 NUM_BLOCKS = 24
 SHARD_BYTES = 3

@@ -18,6 +18,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.exchange.messages import Expect, Expected, WithdrawName
 from kvferry.types import RequestId
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.handoff.direct_cache import close_paths
 from kvferry.workers.client.handoff.groups import GroupRank
 from kvferry.workers.client.memory.aliasing import find_duplicates, require_equal_pages
@@ -30,7 +31,6 @@ from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import StagedMemory
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.endpoint import RankEndpoint
 from kvferry.workers.session.tasks import run_blocking
 

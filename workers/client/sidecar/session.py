@@ -11,8 +11,8 @@ from typing import Any
 
 from kvferry.errors import OverloadedError, PeerUnavailableError, Stage, Where
 from kvferry.node import WorkerInfo
+from kvferry.workers.attachment import Attachment, Session
 from kvferry.workers.client.sidecar.jobs import Jobs
-from kvferry.workers.session.attachment import Attachment, Session
 
 __all__ = ["Context", "PoolSession"]
 

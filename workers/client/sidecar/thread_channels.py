@@ -11,8 +11,8 @@ from typing import cast
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.types import OwnerId, RequestId, member_owner
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.sidecar.jobs import Jobs
-from kvferry.workers.session.attachment import Attachment
 
 _POLL_SECONDS = 0.005
 

@@ -32,6 +32,7 @@ from kvferry.layout import CROSS_LAYER, FieldDifference, Layout, render_differen
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, OwnerId, Role
+from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.memory.arrays import Array, view_as
 from kvferry.workers.client.memory.tensors import KVTensors
 from kvferry.workers.client.sidecar.session import Context, PoolSession
@@ -40,7 +41,6 @@ from kvferry.workers.client.spec import KVSpec, is_foreign
 from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.client.store.value_format import VALUES_MODEL
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.session.attachment import Attachment, request_pool
 from kvferry.workers.session.discarding import discard_blocks
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking

@@ -14,9 +14,9 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.value_batches import DEFERRED, EXISTS, MAX_VALUES
 from kvferry.kvstore.value_heads import NONCE_BYTES
 from kvferry.types import BlockId
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.store.blocks import StoreSession, confirm_read, run_copy
 from kvferry.workers.client.store.value_blocks import NewValue, Take, write_values
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import run_windowed
 
 T = TypeVar("T")

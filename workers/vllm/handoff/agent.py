@@ -19,9 +19,9 @@ from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, Role
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import ArenaMemory
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.vllm.extras import start_split_worker
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.handoff.loads import FinishedTransfers, Loads

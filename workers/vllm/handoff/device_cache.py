@@ -17,6 +17,7 @@ from kvferry.errors import ConfigError, LayoutMismatchError, Stage, Where
 from kvferry.kvstore.device_export import export_to_sidecar
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages, choose_pool_layout
@@ -24,7 +25,6 @@ from kvferry.workers.device.slots import MIN_SLOTS
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.memory import StagedMemory, is_on_device
-from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
 from kvferry.workers.vllm.metadata import LoadHold
 from kvferry.workers.vllm.packing.packer import Packer

@@ -21,12 +21,12 @@ from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId
+from kvferry.workers.attachment import Attachment, EngineSession
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import Memory
-from kvferry.workers.session.attachment import Attachment, EngineSession
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.sidecar.endpoint import ConnectorEndpoint

@@ -24,12 +24,12 @@ from kvferry.kvstore.arena import Arena
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import RequestId
+from kvferry.workers.attachment import Attachment, EngineSession
 from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
 from kvferry.workers.device.pinning import StoreMemory
 from kvferry.workers.features import report_off, report_on
-from kvferry.workers.session.attachment import Attachment, EngineSession
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory

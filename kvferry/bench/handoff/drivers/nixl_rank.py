@@ -16,13 +16,9 @@ from kvferry.bench.handoff.drivers.meter import Meter, Usage, serve_calls
 from kvferry.bench.transfer.child import report_failures
 from kvferry.bench.transfer.contenders.nixl import TUNED
 from kvferry.bench.transfer.memory import Region
+from kvferry.common.options import set_foreign_variables
 from kvferry.layout import Layout
 from kvferry.types import Path
-
-try:
-    from kvferry.common.options import set_foreign_variables
-except ModuleNotFoundError:  # The baseline is a release.
-    from kvferry.options import set_foreign_variables  # type: ignore[import-not-found,no-redef]
 
 __all__ = ["NixlRank", "NixlSpec", "list_variables", "run_nixl_rank"]
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from kvferry._released.vllm.shards import HeadShards
 from kvferry.bench.handoff.drivers.meter import Meter, Usage, serve_calls
 from kvferry.bench.transfer.child import report_failures
 from kvferry.bench.transfer.memory import Region
@@ -20,22 +21,15 @@ from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.device.base import HostDevice
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
 if TYPE_CHECKING:
-    from kvferry._released.vllm.shards import HeadShards
     from kvferry.workers.device.base import DeviceEvent
-    from kvferry.workers.vllm.handoff.agent import TransferAgent
-    from kvferry.workers.vllm.handoff.device_cache import DeviceCache
-    from kvferry.workers.vllm.handoff.params import Source
-else:
-    # With --baseline, this module runs on an earlier release. Only the oldest import paths work on all releases.
-    from kvferry.workers.vllm.agent import TransferAgent
-    from kvferry.workers.vllm.params import Source
-    from kvferry.workers.vllm.shards import HeadShards
-    from kvferry.workers.vllm.staging.cache import DeviceCache
 
 __all__ = ["Rank", "RankSpec", "run_rank"]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import signal
 import threading
@@ -15,15 +14,9 @@ from typing import NamedTuple
 from kvferry.bench.handoff.drivers.meter import Meter, Usage
 from kvferry.bench.handoff.noop import NoopProvider
 from kvferry.bench.transfer.child import report_failures
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
-
-# This driver also runs on the trees of releases (--baseline), so it uses the name that the core has in all of them.
-_core = importlib.import_module("kvferry.transfer.native._core")
-
-try:
-    from kvferry.common.options import parse
-except ModuleNotFoundError:  # The baseline is a release.
-    from kvferry.options import parse  # type: ignore[import-not-found,no-redef]
+from kvferry.native import _core
 
 __all__ = ["Counters", "run_sidecar"]
 

@@ -32,7 +32,7 @@ from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import StartTls, encode
 from kvferry.types import Role
-from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from tests.fakes.transfer_engine import TICKET

@@ -20,8 +20,8 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.pools import memory
 from kvferry.kvstore.numa import NumaNode
 from kvferry.proto.codec import api
-from kvferry.workers.session import attachment
-from kvferry.workers.session.attachment import keep_attached, request_pool
+from kvferry.workers import attachment
+from kvferry.workers.attachment import keep_attached, request_pool
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
 from tests.fakes.vllm import free_port

@@ -8,7 +8,7 @@ from kvferry.control import Extend, Lease
 from kvferry.proto.codec import api, framed, rpc
 from kvferry.proto.codec.framed import FramedChannel, serve_framed
 from kvferry.transfer.exchange.loop import ChannelLoop
-from kvferry.workers.session.attachment import SidecarChannel
+from kvferry.workers.attachment import SidecarChannel
 
 
 async def lease(request, _):

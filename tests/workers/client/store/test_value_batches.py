@@ -13,7 +13,7 @@ from kvferry.kvstore.pool.retention import RetainedPrefixes
 from kvferry.kvstore.value_batches import LeaseValues
 from kvferry.proto.codec import api
 from kvferry.stored import MissReason
-from kvferry.workers.session.attachment import SidecarChannel
+from kvferry.workers.attachment import SidecarChannel
 from tests.workers.client.store.values import BLOCK, SMALL, count_on_disk, make
 from tests.workers.conftest import run, wait_until
 

@@ -23,11 +23,11 @@ from kvferry.kvstore.daemon.main import serve
 from kvferry.layout import Axis, DType, Kind, Layout
 from kvferry.proto.codec import api
 from kvferry.types import Role
+from kvferry.workers.attachment import request_pool
 from kvferry.workers.device.accelerator import CudaDevice
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy, choose_pool_layout, view_pages
-from kvferry.workers.session.attachment import request_pool
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.store.messages import Copy

@@ -70,7 +70,7 @@ def count_pinned(device):
 
 async def test_engine_does_not_keep_waiting_for_a_sidecar_that_is_allocating_its_store(tmp_path, monkeypatch):
     extensions = [0.0, 0.01, 0.01]
-    monkeypatch.setattr("kvferry.workers.session.attachment.extend_wait", lambda *_: extensions.pop())
+    monkeypatch.setattr("kvferry.workers.attachment.extend_wait", lambda *_: extensions.pop())
     store = RankStore(tmp_path, worker_info(Role.STORE, LATENT), Share(LATENT), asyncio.get_running_loop(), threading.Lock())
     await asyncio.to_thread(store.wait_until_attached, 0.01)
     await store.detach()
