@@ -84,7 +84,7 @@ CONCURRENTLY := --jobs=3 --silent --no-print-directory SYSTEM_PACKAGES=skip
 INSTALL_KVFERRY = $(call pip-install,$(VENV)) --constraint constraints.txt --no-build-isolation
 
 .DELETE_ON_ERROR:
-.PHONY: help help-all demo bench setup system-packages test test-slow test-ci test-fallback test-rdma sim sim-handoff chaos \
+.PHONY: help help-all demo bench setup system-packages test test-slow test-ci test-rdma sim sim-handoff chaos \
 	pressure sanitize lint imports format docs docs-check proto proto-check clean
 
 # Prints the heading $(1), and then each target with a description whose name matches the regular expression $(2) but not $(3).
@@ -136,10 +136,6 @@ test-slow: setup ## run the tests that `make test` leaves out
 
 test-ci: setup ## run CI's part of `make test-slow`, without the extended tests and with fewer simulated clusters
 	$(PYTEST) $(PARALLEL) --suite=slow -m 'not extended' --ignore=tests/rdma --simulated-clusters=25 $(ARGS)
-
-test-fallback: setup ## run the data-plane tests on the pure-Python fallback
-	KVFERRY_NATIVE=off KVFERRY_REQUIRE_CORE= $(PYTEST) $(PARALLEL) \
-		$(addprefix tests/transfer/,transports/test_transports.py test_transfer_paths.py test_verified_transfers.py) $(ARGS)
 
 test-rdma: setup ## run the tests that need an RDMA device; fails if there is none
 	$(PYTEST) tests/rdma $(ARGS)
@@ -238,10 +234,10 @@ $(HEADERS): system-packages | $(BUILD_TOOLS)
 	@found=$$(ls /usr/include/infiniband/verbs.h /usr/include/xxhash.h 2>/dev/null); \
 	echo "$$found" | cmp -s - $@ || echo "$$found" >$@
 
-# The build is incremental. If it fails, setup.py prints a warning, kvferry uses the pure-Python fallback, and the next make retries.
+# The build is incremental.
 $(CORE): $(BUILD_TOOLS) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
 	$(BIN)/python setup.py --quiet build_ext --inplace
-	@if ls kvferry/native/_core.*.so >/dev/null 2>&1; then touch $@; fi
+	@touch $@
 
 # This file changes when .venv is recreated for another interpreter, which the packages that are installed beside it must follow.
 $(VENV)/pyvenv.cfg: | $(BUILD_TOOLS) ;

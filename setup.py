@@ -1,22 +1,18 @@
 """Builds the native core in kvferry/native. All other package metadata is in pyproject.toml.
 
-The core is optional: without a C++ compiler the package still installs and uses the slower pure-Python fallback.
-``KVFERRY_REQUIRE_CORE=1`` makes a failed build an error. ``KVFERRY_SANITIZE=address,undefined`` or ``thread`` enables the
-compiler's sanitizers. ``MAX_JOBS`` limits how many compilers run at once.
+``KVFERRY_SANITIZE=address,undefined`` or ``thread`` enables the compiler's sanitizers. ``MAX_JOBS`` limits how many compilers run
+at once.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
-import runpy
 import shlex
 import signal
 import subprocess
 import sys
 import sysconfig
-import textwrap
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,17 +22,6 @@ import nanobind
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.errors import BaseError, CCompilerError, CompileError
-
-
-def read_boolean(variable: str) -> bool:
-    """Read a boolean environment variable, which defaults to false. Exit with a message if its value is invalid."""
-    text = os.environ.get(variable, "")
-    # Share the runtime's parser without importing the package, whose dependencies may not be installed yet.
-    parse_bool = runpy.run_path(str(Path(__file__).parent / "kvferry/common/values.py"))["parse_bool"]
-    try:
-        return bool(text.strip()) and parse_bool(text)
-    except ValueError as error:
-        sys.exit(f"kvferry: invalid {variable} {text!r}: {error}")
 
 
 def read_max_jobs() -> int:
@@ -51,16 +36,11 @@ ROOT = Path(__file__).parent
 NATIVE = Path("kvferry/native")
 NANOBIND = Path(nanobind.include_dir()).parent
 SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
-REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
 # nanobind supports the stable ABI from Python 3.12 on, so one wheel serves all later versions.
 STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GIL_DISABLED")
-FALLBACK_WARNING = """\
-WARNING: kvferry cannot build its native core, and will use the pure-Python fallback, which is slow and has no RDMA.
-  Cause: {reason}
-  It needs a C++17 compiler and the headers of Python and xxHash (g++, python3-dev and libxxhash-dev on Debian). To retry, run
-  make again, or repeat the pip install with --force-reinstall --no-deps --no-cache-dir. KVFERRY_REQUIRE_CORE=1 makes this an
-  error, with the compiler's output.
-"""
+# The Debian and RHEL packages that provide each file that the build needs.
+COMPILER_PACKAGES = ("g++", "gcc-c++")
+HEADER_PACKAGES = {"Python.h": ("python3-dev", "python3-devel"), "xxhash.h": ("libxxhash-dev", "xxhash-devel")}
 
 
 def has_header(name: str) -> bool:
@@ -71,6 +51,17 @@ def has_header(name: str) -> bool:
     except OSError:
         return False
     return probe.returncode == 0
+
+
+def explain_failure(error: Exception) -> str:
+    """Return the message for a failed build. It names the package to install, if one is missing."""
+    message = f"kvferry cannot build its native core: {error}"
+    missing = [packages for header, packages in HEADER_PACKAGES.items() if header in str(error)]
+    if not has_header("string_view"):
+        missing = [COMPILER_PACKAGES]
+    for debian, rhel in missing:
+        message += f"\nInstall the package {debian} (Debian, Ubuntu) or {rhel} (RHEL, Fedora), and try again."
+    return message
 
 
 def group_sources(sources: list[str]) -> dict[str, list[Path]]:
@@ -126,16 +117,6 @@ def compile_object(command: list[str], output: Path) -> None:
     unfinished.replace(output)
 
 
-def show_in_installer(text: str) -> None:
-    """Write to the standard error of the parent process, because pip and uv discard the output of a build that succeeds."""
-    stream = Path(f"/proc/{os.getppid()}/fd/2")
-    with contextlib.suppress(OSError):
-        if not stream.samefile("/proc/self/fd/2"):
-            fd = os.open(stream, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
-            with os.fdopen(fd, "w") as file:
-                file.write(f"\n{text}")
-
-
 def make_extension() -> Extension:
     flags = ["-std=c++17", "-O3", "-g0", "-fvisibility=hidden", "-Wall", "-Wextra", "-Wno-missing-field-initializers"]
     flags += ["-fno-strict-aliasing"]
@@ -153,22 +134,16 @@ def make_extension() -> Extension:
         extra_link_args=[f"-fsanitize={SANITIZE}"] if SANITIZE else ["-s"],
         language="c++",
         py_limited_api=STABLE_ABI,
-        optional=not REQUIRED,
     )
 
 
 class BuildCore(build_ext):
-    """Builds the extension incrementally and in parallel, and removes a stale core if the build fails."""
+    """Builds the extension incrementally and in parallel."""
 
     def run(self) -> None:
         super().run()
-        if self.inplace or self.editable_mode:
-            if STABLE_ABI:  # Python would import a version-specific build first.
-                (ROOT / NATIVE / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}").unlink(missing_ok=True)
-            for extension in self.extensions:
-                if not Path(self.build_lib, self.get_ext_filename(extension.name)).exists():
-                    for stale in (ROOT / NATIVE).glob("_core.*.so"):
-                        stale.unlink()
+        if STABLE_ABI and (self.inplace or self.editable_mode):  # Python would import a version-specific build first.
+            (ROOT / NATIVE / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}").unlink(missing_ok=True)
 
     def build_extension(self, ext: Extension) -> None:
         # Keep one persistent object directory per set of options. An editable install would use a temporary one.
@@ -181,12 +156,7 @@ class BuildCore(build_ext):
         try:
             super().build_extension(ext)
         except (BaseError, CCompilerError) as error:
-            if REQUIRED:
-                raise
-            warning = FALLBACK_WARNING.format(reason=textwrap.shorten(str(error), 120))
-            sys.stderr.write(warning)
-            if "build_ext" not in self.distribution.commands:
-                show_in_installer(warning)
+            raise CompileError(explain_failure(error)) from error
 
     def _compile_all(self, ext: Extension, sources: list[str], **_: object) -> list[str]:
         units = group_sources(sources)

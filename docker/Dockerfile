@@ -36,7 +36,6 @@ ENV PATH=/opt/kvferry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbi
 
 # Only the build stages contain a compiler. The build fails if the native core does not compile.
 FROM python AS build
-ENV KVFERRY_REQUIRE_CORE=1
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends g++ libibverbs-dev libxxhash-dev \
  && { [ -x /usr/local/bin/python3 ] || apt-get install --yes --no-install-recommends python3-dev python3-venv; } \
@@ -78,7 +77,7 @@ ARG FASTOKENS
 RUN --mount=from=source,source=/scripts,target=/mnt/scripts /mnt/scripts/install-engine-rdma
 RUN --mount=from=build-wheel,source=/dist,target=/dist --mount=from=source,source=/scripts,target=/mnt/scripts \
     /mnt/scripts/install --no-cache-dir --break-system-packages "$(ls /dist/kvferry-*.whl)[redis,object]" "${FASTOKENS}" \
- && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.attachment' \
+ && python3 -c 'import kvferry.workers.attachment' \
  && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; print("pyverbs:", choose_binding()[1])' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine
@@ -89,7 +88,7 @@ ARG FASTOKENS
 RUN --mount=from=source,source=/scripts,target=/mnt/scripts /mnt/scripts/install-engine-rdma
 RUN --mount=from=build-wheel,source=/dist,target=/dist --mount=from=source,source=/scripts,target=/mnt/scripts \
     /mnt/scripts/install --no-cache-dir --break-system-packages "$(ls /dist/kvferry-*.whl)[redis,object]" "${FASTOKENS}" \
- && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.client' \
+ && python3 -c 'import kvferry.workers.client' \
  && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; print("pyverbs:", choose_binding()[1])' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine

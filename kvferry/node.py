@@ -144,7 +144,6 @@ class NodeInfo:
         rdma_error: Why the sidecar sends over TCP although its host has an active RDMA port. If it may not use TCP, this starts
             with ``RDMA_REQUIRED``. Set only on the primary pool.
         attach_error: Why the sidecar refused a rank of its engine that has not attached since. Set only on the primary pool.
-        core_error: Why the sidecar runs without the native core. Set only on the primary pool.
         loop_error: Which of the sidecar's background loops are failing. Set only on the primary pool.
         stalled_peers: The data or control addresses to which the sidecar's TCP makes no progress. Set only on the primary pool.
         report_error: Why the directory lacks some of the pool's blocks. Set only in announcements.
@@ -163,7 +162,6 @@ class NodeInfo:
     store_error: str = ""
     rdma_error: str = ""
     attach_error: str = ""
-    core_error: str = ""
     loop_error: str = ""
     stalled_peers: tuple[str, ...] = ()
     report_error: str = ""
@@ -355,8 +353,3 @@ class NodeStatus:
     reuse: Reuse | None = None
     client_salts: tuple[str, ...] = ()
     former_worker: WorkerInfo | None = None
-
-
-def describe_core_error(node: NodeInfo) -> str:
-    """Return the warning about a sidecar that announces a ``core_error``."""
-    return f"{node.address.node} uses the slow pure-Python fallback, which has no RDMA: {node.core_error}"

@@ -1,14 +1,13 @@
 ROUTER_TESTS ?= tests/router
-ROUTER_RUNS := $(addprefix test-router-,native native-tls python python-tls)
+ROUTER_RUNS := $(addprefix test-router-,plain tls)
 $(foreach run,test-router sim-streams sanitize-router $(ROUTER_RUNS),$(eval PACKAGES.$(run) := $(PACKAGES.test)))
 
 .PHONY: test-router $(ROUTER_RUNS) sim-streams sanitize-router
 
-test-router: $(ROUTER_RUNS) ## run the router's tests over the native and the Python relay, without and with TLS
+test-router: $(ROUTER_RUNS) ## run the router's tests without TLS, over the native relay, and with TLS, over the Python relay
 
 $(ROUTER_RUNS): setup
-	$(if $(findstring python,$@),KVFERRY_NATIVE=off KVFERRY_REQUIRE_CORE=,KVFERRY_REQUIRE_CORE=1) \
-		$(PYTEST) $(PARALLEL) $(if $(findstring tls,$@),--router-tls) $(ROUTER_TESTS) $(ARGS)
+	$(PYTEST) $(PARALLEL) $(if $(findstring tls,$@),--router-tls) $(ROUTER_TESTS) $(ARGS)
 
 sim-streams: setup ## relay SEEDS (200) new random streams per route and relay, and check them with a standard parser; SEED=n starts at n
 	KVFERRY_TEST_STREAM_SEEDS=$(SEEDS) $(PYTEST) $(PARALLEL) --timeout=0 $(if $(SEED),,--randomly-seed=$(shell date +%s)) \

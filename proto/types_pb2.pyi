@@ -383,7 +383,6 @@ class NodeInfo(_message.Message):
     STORE_ERROR_FIELD_NUMBER: _builtins.int
     RDMA_ERROR_FIELD_NUMBER: _builtins.int
     ATTACH_ERROR_FIELD_NUMBER: _builtins.int
-    CORE_ERROR_FIELD_NUMBER: _builtins.int
     LOOP_ERROR_FIELD_NUMBER: _builtins.int
     STALLED_PEERS_FIELD_NUMBER: _builtins.int
     REPORT_ERROR_FIELD_NUMBER: _builtins.int
@@ -403,8 +402,6 @@ class NodeInfo(_message.Message):
     """Why the sidecar sends over TCP although its host has an active RDMA port. Set only on the primary pool."""
     attach_error: _builtins.str
     """Why the sidecar refused a rank of its engine that has not attached since. Set only on the primary pool."""
-    core_error: _builtins.str
-    """Why the sidecar runs without the native core. Set only on the primary pool."""
     loop_error: _builtins.str
     """Which of the sidecar's background loops are failing. Set only on the primary pool."""
     report_error: _builtins.str
@@ -440,7 +437,6 @@ class NodeInfo(_message.Message):
         store_error: _builtins.str = ...,
         rdma_error: _builtins.str = ...,
         attach_error: _builtins.str = ...,
-        core_error: _builtins.str = ...,
         loop_error: _builtins.str = ...,
         stalled_peers: _abc.Iterable[_builtins.str] | None = ...,
         report_error: _builtins.str = ...,
@@ -448,7 +444,7 @@ class NodeInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "core_error", b"core_error", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "memory_error", b"memory_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "memory_error", b"memory_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

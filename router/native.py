@@ -1,10 +1,7 @@
-"""Exposes the router's parts of the native core, its prompt parser and its stream relay, which native.pyi describes.
-
-Each name is None if the core is not in use.
-"""
+"""Exposes the router's parts of the native core, its prompt parser and its stream relay, which native.pyi describes."""
 
 from kvferry.native import core
 
-prompts = getattr(core, "prompts", None)
-Prompt = getattr(prompts, "Prompt", None)
-Relay = getattr(core, "Relay", None)
+prompts = core.prompts
+Prompt = prompts.Prompt
+Relay = core.Relay

@@ -37,7 +37,7 @@ def start_polling(source: object, turn: Turn) -> threading.Event:
     none can be started.
     """
     ended = threading.Event()
-    if native.Polled is not None and isinstance(source, (native.Link, native.Endpoint)):
+    if isinstance(source, (native.Link, native.Endpoint)):
         _poller.add(source, turn, ended)
     else:
         threading.Thread(target=_poll_alone, args=(turn, ended), name="kvferry-poll", daemon=True).start()

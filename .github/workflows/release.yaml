@@ -55,7 +55,7 @@ jobs:
       - name: Load the wheel's core
         run: |
           pip install dist/*.whl
-          KVFERRY_REQUIRE_CORE=1 python -I -c 'from kvferry.transfer.native.verbs import require_core; require_core()'
+          python -I -c 'from kvferry.transfer.native.verbs import require_core; require_core()'
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: wheel-${{ runner.arch }}-${{ matrix.python }}

@@ -28,7 +28,7 @@ jobs:
       - name: Make room for the engines' environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache
       # Many suites create namespaces, which needs root.
-      - run: sudo env KVFERRY_REQUIRE_CORE=1 RUNLEVEL=1 make test-all GROUP=${{ matrix.group }} SEEDS=2000
+      - run: sudo env RUNLEVEL=1 make test-all GROUP=${{ matrix.group }} SEEDS=2000
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         if: ${{ failure() }}
         with:
@@ -56,4 +56,4 @@ jobs:
           persist-credentials: false
       - name: Make room for the engines' environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache
-      - run: sudo env KVFERRY_REQUIRE_CORE=1 RUNLEVEL=1 make test-${{ matrix.engine }} ${{ matrix.release }}
+      - run: sudo env RUNLEVEL=1 make test-${{ matrix.engine }} ${{ matrix.release }}

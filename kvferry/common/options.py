@@ -40,8 +40,6 @@ __all__ = [
     "format_size",
     "grouped_options",
     "name_list",
-    "native_allowed",
-    "native_required",
     "option",
     "parse",
     "parse_size",
@@ -63,8 +61,6 @@ PROCESS_VARIABLES = {
     "KVFERRY_FEATURES": "The features of an engine's adapter: all (the default), core for none, or a list such as all,-audits.",
     "KVFERRY_MOONCAKE_NAMESPACE": "The tenant of the Mooncake Store API, which must identify the model. It is required there.",
     "KVFERRY_MOONCAKE_OPTIONS": "A JSON object with further settings of the Mooncake Store API.",
-    "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
-    "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
     "KVFERRY_NIXL_BACKEND": "The backend of the NIXL device path: `UCX` or `LIBFABRIC`. The default, `auto`, prefers `LIBFABRIC` "
     "on a host with EFA.",
     "KVFERRY_STAGING_BYTES": "Host memory through which each SGLang rank sends or receives KV. The default is 1GiB.",
@@ -301,18 +297,6 @@ def to_arguments(config: object) -> list[str]:
 def set_foreign_variables(variables: Mapping[str, str]) -> None:
     """Set environment variables for a third-party library. Call this before importing the library."""
     os.environ.update(variables)
-
-
-def native_allowed(environ: Mapping[str, str] | None = None) -> bool:
-    """Return False if ``KVFERRY_NATIVE`` forces the pure-Python fallback. Raises ConfigError for an invalid value."""
-    text = (os.environ if environ is None else environ).get("KVFERRY_NATIVE", "")
-    return text.strip().lower() in ("", "auto") or _parse_switch("KVFERRY_NATIVE", text)
-
-
-def native_required(environ: Mapping[str, str] | None = None) -> bool:
-    """Return whether ``KVFERRY_REQUIRE_CORE`` makes a missing native core an error. Raises ConfigError for an invalid value."""
-    text = (os.environ if environ is None else environ).get("KVFERRY_REQUIRE_CORE", "")
-    return bool(text.strip()) and _parse_switch("KVFERRY_REQUIRE_CORE", text)
 
 
 def untested_engine_allowed() -> bool:

@@ -21,7 +21,6 @@ from kvferry.config import UpConfig
 from kvferry.launch.cluster import Cluster, ProcessSpec, directory_of, free_port, processes, run_directory
 from kvferry.launch.http import get
 from kvferry.launch.status import EXIT_INTERRUPTED
-from kvferry.native import WHY_MISSING
 from kvferry.workers.models import resolve_model
 
 __all__ = ["RunningCluster", "format_url", "until_ready", "with_cluster"]
@@ -71,9 +70,6 @@ def with_cluster(
     logs.set_up("up", config.log_level, config.log_format)
     if config.die_with_parent:
         die_with_parent()
-    if WHY_MISSING:
-        warning = f"Warning: using the slow pure-Python fallback ({WHY_MISSING}). `kvferry doctor` says what to do."
-        create_console(stderr=True).print(styled(warning, "yellow"), soft_wrap=True)
     port = free_port(config.host, config.port)
     model_dir = resolve_model(config.model)
     with run_directory(config.run_dir) as run_dir:

@@ -1,6 +1,6 @@
 """The native core: kvferry's one compiled module, which serves the data plane, the store and the router.
 
-This package holds its C++ sources and loads it. The core is optional, and each owner has a module that exposes its part:
+This package holds its C++ sources and loads it. Each owner has a module that exposes its part:
 
 ========================================  ==================================================  ===============================
 Sources                                   Job                                                 Exposed by
@@ -20,34 +20,19 @@ Sources                                   Job                                   
 from __future__ import annotations
 
 import importlib
-from types import ModuleType
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvferry.common.options import native_allowed, native_required
-
-
-def _load() -> tuple[ModuleType | None, str]:
-    """Return the compiled module, or None and the reason why it is not in use."""
-    required = native_required()  # The setting is read first, so that an invalid value is rejected even if the core loads.
-    if not native_allowed():
-        return None, "KVFERRY_NATIVE=off"
-    try:
-        return importlib.import_module("kvferry.native._core"), ""
-    except ImportError as missing:
-        if required:
-            raise type(missing)(
-                f"{missing}. KVFERRY_REQUIRE_CORE forbids the pure-Python fallback. "
-                "Reinstall kvferry with a C++17 compiler available, or unset the variable.",
-                name=missing.name,
-            ) from missing
-        return None, f"the native core cannot be loaded: {missing}"
-
-
-core, WHY_MISSING = _load()
+try:
+    core = importlib.import_module("kvferry.native._core")
+except ImportError as error:
+    raise ImportError(
+        f"kvferry's native core cannot be loaded from {Path(__file__).parent}: {error}. If that is in a checkout, start the "
+        "program in another directory, or run `make setup` there. Otherwise reinstall kvferry with this Python.",
+        name=error.name,
+    ) from error
 
 if TYPE_CHECKING:
     from kvferry.native import _core
 
-    hashing: _core.TokenHashing
-else:
-    hashing = getattr(core, "prompts", None)
+hashing: _core.TokenHashing = core.prompts

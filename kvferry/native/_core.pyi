@@ -1,27 +1,265 @@
-# Type stubs for the compiled core. Tests check that its common API matches the fallback's. The limit_* functions are
-# benchmark baselines, documented in baselines.hpp. The other stubs are in router/native.pyi and kvstore/native_pool.pyi.
+# Type stubs for the compiled core. The limit_* functions are benchmark baselines, documented in baselines.hpp.
+# The other stubs are in router/native.pyi and kvstore/native_pool.pyi.
+# ruff: noqa: PYI021 - the compiled classes have no other documentation
 
-from abc import ABCMeta
 from collections.abc import Callable, Sequence
 from typing import TypeAlias, TypeVar, type_check_only
 
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.transfer.native.fallback import Doorbell as Doorbell
-from kvferry.transfer.native.fallback import Endpoint as Endpoint
-from kvferry.transfer.native.fallback import Link as Link
-from kvferry.transfer.native.fallback import checksums as checksums
-from kvferry.transfer.native.fallback import copy as copy
-from kvferry.transfer.native.fallback import create_doorbell as create_doorbell
-from kvferry.transfer.native.fallback import create_ring as create_ring
+from kvferry.native.status import EndpointEvent, Status
 
 _Argument = TypeVar("_Argument")
 _Result = TypeVar("_Result")
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
+_Offsets: TypeAlias = npt.NDArray[np.uint64] | npt.NDArray[np.int64]
+# How to access a memory region of a peer on this host, as (kind, fd, pid, address, size, readable). With kind 0, `fd` is a sealed
+# memfd to map. With kind 1, it is a file to read. With kind 2, the region is at `address` in process `pid`.
+_PeerMemory: TypeAlias = tuple[int, int, int, int, int, bool]
+# (batch ID, status, bytes transferred or 0 on failure, seconds since submission)
+_Completion: TypeAlias = tuple[int, Status, int, float]
 # The parts of a memory region that have their own RDMA keys, as (offset, size, address, lkey or rkey), sorted by offset.
 _Ranges: TypeAlias = list[tuple[int, int, int, int]]
+
+class Endpoint:
+    """Owns a process's registered memory, the byte ranges that peers may write (windows) and all links. Thread-safe.
+
+    Args:
+        copy_threads: Threads for shared-memory copies; 0 selects one per CPU, up to 4.
+    """
+
+    def __init__(self, copy_threads: int = 0) -> None: ...
+    def register(self, memory: _Bytes, *, remote_read: bool = True, is_sparse: bool = False) -> int:
+        """Register a writable one-dimensional uint8 array and keep it alive. Return its region ID, counting from 0.
+
+        The pages are faulted in unless ``is_sparse`` is set.
+        """
+
+    def deregister(self, region: int, seconds: float) -> bool:
+        """Reject new transfers on ``region`` and wait up to ``seconds`` for those in flight.
+
+        Returns:
+            True if the memory was released. False if it is still in use, in which case call again.
+
+        Raises:
+            ValueError: The region is not registered.
+        """
+
+    def open_window(self, window: int, epoch: int, region: int, offsets: _Offsets, lengths: _Offsets) -> None:
+        """Open a write window, which lets peers write the byte ranges ``offsets`` and ``lengths`` of a memory region.
+
+        Each write must carry the window's ID (``window``) and generation number (``epoch``), so that stale writes are refused.
+
+        Raises:
+            ValueError: The window is already open, the region is not registered, or a range is out of bounds.
+        """
+
+    def close_window(self, window: int) -> bool:
+        """Reject further writes by peers to the byte ranges that were opened under the ID ``window``.
+
+        Returns:
+            True if no write is in progress. False if one is, in which case a QUIET event reports its end.
+
+        Raises:
+            KeyError: The window is not open.
+        """
+
+    def serve_shm(self, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int, memories: Sequence[_PeerMemory]) -> int:
+        """Serve an inbound shared-memory link and return its ID. The descriptors are duplicated.
+
+        Raises ValueError or OSError if a descriptor is invalid.
+        """
+
+    def serve_tcp(self, link: int, sock_fd: int) -> int:
+        """Serve a duplicate of the TCP socket ``sock_fd`` as one connection of an inbound link, and return the link's ID.
+
+        If ``link`` is 0, a new link is created.
+
+        Raises:
+            ValueError: The link has ended or is not a TCP link.
+            OSError: The descriptor is not a socket.
+        """
+
+    def drop(self, link: int) -> None:
+        """End an inbound link, if it is still open. None of its writes modifies memory after this returns."""
+
+    def events(self, seconds: float) -> list[EndpointEvent]:
+        """Return the pending events in order, waiting up to ``seconds`` if there are none."""
+
+    def wake(self) -> None:
+        """Interrupt the current or next wait in :meth:`events`."""
+
+    def connect_shm(
+        self, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int, memories: Sequence[_PeerMemory]
+    ) -> Link:
+        """Open an outbound shared-memory link after the handshake. The descriptors are duplicated.
+
+        Raises ValueError or OSError if a descriptor is invalid.
+        """
+
+    def connect_tcp(self, max_unacked: int = ...) -> Link:
+        """Create an outbound TCP link, to which the caller then adds connections with ``add_stream``.
+
+        Sending pauses while ``max_unacked`` bytes are unacknowledged.
+        """
+
+    @property
+    def refused(self) -> list[int]:
+        """The number of rejected peer requests so far, indexed by :class:`Status`."""
+
+    def close(self) -> None:
+        """End all inbound and outbound links. No transfer accesses memory after this returns. Idempotent."""
+
+class Link:
+    """A thread-safe link to one incarnation of a peer, created by ``Endpoint.connect_shm`` or ``Endpoint.connect_tcp``."""
+
+    def submit(
+        self,
+        batch: int,
+        op: int,
+        traffic: int,
+        window: int,
+        epoch: int,
+        tag: bytes,
+        local_region: int,
+        remote_region: int,
+        local_offsets: _Offsets,
+        remote_offsets: _Offsets,
+        lengths: _Offsets,
+        deadline: float,
+        local_steps: _Offsets | None = None,
+        remote_steps: _Offsets | None = None,
+    ) -> Status:
+        """Submit a batch of extents to read or write. :meth:`poll` reports its completion.
+
+        Args:
+            batch: A positive ID that is unique among the link's pending batches.
+            op: READ or WRITE, as a :class:`Verb`.
+            traffic: The priority class, as a :class:`TrafficNumber`.
+            window: For a write, the ID under which the target has opened the destination bytes for writing.
+            epoch: For a write, the generation number of that window, with which the target rejects stale writes.
+            tag: 16 bytes, which the target reports in a write's ARRIVED event.
+            deadline: An absolute ``time.monotonic`` value.
+            local_steps: Base offsets. The extents are repeated once per step, shifted by it. The default is one step of 0.
+            remote_steps: The matching base offsets in the remote region.
+
+        Returns:
+            OK if the batch was accepted. Otherwise BUSY (the queue is full), OUT_OF_RANGE, NOT_REGISTERED, OVERLAP,
+                NOT_READABLE or PEER_LOST.
+
+        Raises:
+            ValueError: An argument is invalid, or ``batch`` is already in flight.
+        """
+
+    def poll(self, seconds: float) -> list[_Completion]:
+        """Drive the link and return its completions.
+
+        Blocks until a batch completes, a stream fails, :meth:`wake` is called or ``seconds`` elapse.
+        """
+
+    def cancel(self, batch: int) -> None:
+        """Cancel a batch. :meth:`poll` reports CANCELLED, or the original result if the batch had already finished.
+
+        After that completion the local memory may be reused: the batch no longer writes to it, and the peer accepts no data
+        that is read from it later.
+        """
+
+    def note(self, data: bytes) -> Status:
+        """Send a control message to the receiving process, ordered after earlier messages and all completed batches.
+
+        Returns:
+            OK, BUSY if the queue is full, OUT_OF_RANGE if ``data`` exceeds 64 KiB, or PEER_LOST.
+        """
+
+    def add_stream(self, sock_fd: int) -> None:
+        """Add a duplicate of ``sock_fd`` as another stream of a TCP link.
+
+        Raises:
+            ValueError: The link has ended or is not a TCP link.
+            OSError: The descriptor is not a socket.
+        """
+
+    def broken_streams(self) -> int:
+        """Return the number of TCP streams that failed since the previous call."""
+
+    @property
+    def streams(self) -> int:
+        """The number of open TCP streams, or 0 for other transports."""
+
+    @property
+    def ended(self) -> bool: ...
+    def wake(self) -> None:
+        """Interrupt the current or next wait in :meth:`poll`."""
+
+    def end(self) -> None:
+        """Close the link. Pending batches complete with PEER_LOST, and local memory is not accessed after this returns."""
+
+    def stream_stats(self) -> list[tuple[int, float]]:
+        """Return (bytes transferred, seconds spent with slices in flight) for each TCP stream."""
+
+def create_ring(sq_bytes: int = ..., cq_entries: int = 4096) -> tuple[int, int, int]:
+    """Create the shared-memory submission and completion queues for transfers between two processes on one host.
+
+    The process that submits the transfers (the initiator) calls this. Raises ValueError if a queue size is out of range.
+
+    Returns:
+        The queues' memfd, the eventfd that wakes the peer and the eventfd that wakes the initiator. The caller closes them.
+    """
+
+def create_doorbell(capacity: int = ...) -> tuple[int, int]:
+    """Create the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
+
+    The ring holds ``capacity`` messages. Returns its memfd and eventfd, which the caller must close.
+
+    Raises:
+        ValueError: ``capacity`` is not a power of two up to 2**24.
+        OSError: The memory or a descriptor could not be allocated.
+    """
+
+class Doorbell:
+    """One end of the shared-memory ring through which an engine tells its sidecar that KV pages are ready.
+
+    The ring has a single producer and a single consumer. The caller must still close ``ring_fd`` and ``event_fd``.
+
+    Raises:
+        ValueError: ``ring_fd`` is not a sealed memfd that holds a ring of this version.
+    """
+
+    def __init__(self, ring_fd: int, event_fd: int) -> None: ...
+    @property
+    def capacity(self) -> int:
+        """The maximum number of announcements that the ring holds."""
+
+    def ring(self, push: int, first_layer: int, layers: int, first_token: int, tokens: int, kind: int) -> bool:
+        """Announce to the consumer that some layers and tokens are ready, without blocking. Return False if the ring is full."""
+
+    def drain(self, seconds: float) -> bytes:
+        """Consume and return the engine's notifications of ready KV pages, in order and 32 bytes each.
+
+        Wait up to ``seconds`` if there are none.
+
+        Raises:
+            RuntimeError: The engine has corrupted the write position of the shared ring buffer, which is then unusable.
+        """
+
+    def wake(self) -> None:
+        """Interrupt the current or next wait in :meth:`drain`. Any thread of the consumer process may call this."""
+
+def copy(dst: _Bytes, src: _Bytes, dst_offsets: _Offsets, src_offsets: _Offsets, lengths: _Offsets, threads: int = 1) -> None:
+    """Copy extents between two one-dimensional uint8 arrays.
+
+    Raises:
+        ValueError: An extent is out of bounds, or the offset and length arrays differ in size. Nothing is copied.
+    """
+
+def checksums(memory: _Bytes, offsets: _Offsets, lengths: _Offsets, ends: _Offsets) -> list[int]:
+    """Return one XXH3-64 digest per group of extents. Digest i covers extents ``ends[i - 1]:ends[i]``, concatenated.
+
+    Raises:
+        ValueError: An extent is out of bounds, or ``ends`` is unsorted or exceeds the number of extents.
+    """
 
 def limit_copy(
     dst: _Bytes, src: _Bytes, dst_offsets: _Words, src_offsets: _Words, lengths: _Words, threads: int, streamed: bool
@@ -164,7 +402,7 @@ class PieceTable:
 
 # An outgoing RDMA connection to one peer, over one or more connected pyverbs queue pairs (rails). The caller must keep each queue
 # pair open until gone_rails() reports that the link has stopped using it.
-class VerbsLink(Link, metaclass=ABCMeta):
+class VerbsLink(Link):
     # Adds the connected queue pair `pair` to the link, and returns its rail ID.
     #   sock_fd: The socket on which the handshake took place.
     #   local_keys: The lkey or PieceTable of each local region, or for GPU memory its ranges with their lkeys.

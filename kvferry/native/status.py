@@ -1,4 +1,4 @@
-"""Status codes, enums and the event type shared by the native core and the pure-Python fallback."""
+"""Status codes, enums and the event type of the native core."""
 
 from __future__ import annotations
 
@@ -70,4 +70,4 @@ class EndpointEvent(NamedTuple):
 
 
 Event = EndpointEvent
-"""The name under which the compiled core looks up :class:`EndpointEvent`. Earlier releases exported it too."""
+"""The name under which the compiled core looks up :class:`EndpointEvent`."""

@@ -44,7 +44,6 @@ from kvferry.kvstore.daemon.links.prober import Prober
 from kvferry.kvstore.daemon.links.service import LinkService
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.kvstore.daemon.monitoring.exporter import Exporter
-from kvferry.kvstore.daemon.monitoring.native_core import explain_missing_core
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -396,13 +395,13 @@ class Sidecar:
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Add sidecar-wide details to ``info``, the entry that the sidecar's first pool publishes in the directory service.
 
-        These are the rack, and any reason why RDMA, the native core, the KV store or the engine is unusable.
+        These are the rack, and any reason why RDMA, the KV store or the engine is unusable.
         """
         config = self._config
         causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
         info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
-        info = replace(info, core_error=explain_missing_core(), loop_error=describe_failures())
+        info = replace(info, loop_error=describe_failures())
         shortages = [pool.node.growth.explain() for pool in self._pools.values() if pool.node.growth is not None]
         info = replace(info, stalled_peers=self._stalls.list_stalled(), memory_error=next(filter(None, shortages), ""))
         return self._opener.describe_engine(info)

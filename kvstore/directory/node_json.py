@@ -26,7 +26,6 @@ _OPTIONAL: dict[str, type] = dict.fromkeys(
         "store_error",
         "rdma_error",
         "attach_error",
-        "core_error",
         "loop_error",
         "memory_error",
         "report_error",

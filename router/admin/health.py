@@ -10,7 +10,7 @@ from msgspec import Struct
 from kvferry.clock import Clock
 from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
-from kvferry.node import RDMA_REQUIRED, NodeInfo, describe_core_error
+from kvferry.node import RDMA_REQUIRED, NodeInfo
 from kvferry.router.admin.events import EventLog
 from kvferry.router.backends.proxy.http.session import is_connection_refused
 from kvferry.router.fleet.instances import Instance, KvFormat
@@ -66,8 +66,6 @@ def list_node_warnings(node: NodeInfo) -> list[str]:
     warnings = [describe_store_error(node)] if node.store_error else []
     if node.attach_error:
         warnings.append(describe_refusal(node))
-    if node.core_error:
-        warnings.append(redact(describe_core_error(node)))
     if node.loop_error:
         warnings.append(f"In the sidecar {node.address.node}, {node.loop_error}")
     if node.memory_error:

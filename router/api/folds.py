@@ -32,7 +32,7 @@ class Folds:
         self._nonce = b""  # Unpredictable, so that generated text cannot contain a placeholder.
 
     async def fold(self, response: bytes) -> bytes:
-        """Return the folded response. It is unchanged if it is small or not JSON, or if the native core is missing."""
+        """Return the folded response. It is unchanged if it is small or not JSON."""
         return self._cut(response, await _find_bulk(response, 0, len(response)))
 
     async def fold_events(self, events: bytes) -> bytes:
@@ -80,7 +80,7 @@ class Folds:
 
 async def _find_bulk(text: bytes, start: int, end: int) -> list[tuple[int, int]]:
     """Return the spans of ``text`` to cut from the JSON value between ``start`` and ``end``."""
-    if end - start <= MAX_INLINE_BYTES or native.prompts is None:
+    if end - start <= MAX_INLINE_BYTES:
         return []
     try:
         value = memoryview(text)[start:end]

@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router import native
 from kvferry.router.payloads import sse
 from kvferry.router.payloads.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.router.payloads.spliced import Outgoing, Piece, Spliced
@@ -145,7 +144,7 @@ def read(raw: bytes | bytearray) -> dict[str, Any]:
     The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
     """
     try:
-        body = RawReader(parse).read(raw) if len(raw) > MAX_PARSED_BYTES and native.prompts is not None else parse(raw)
+        body = RawReader(parse).read(raw) if len(raw) > MAX_PARSED_BYTES else parse(raw)
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):

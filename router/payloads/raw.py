@@ -1,4 +1,4 @@
-"""Reads a large JSON request without parsing its long values, which the router only passes on. Needs the native core. Pure.
+"""Reads a large JSON request without parsing its long values, which the router only passes on. Pure.
 
 The core validates the body and gives each name one spelling. The objects whose fields the router checks become dictionaries and
 are rewritten, so an engine never sees a duplicate or another spelling of a field that was checked or removed.

@@ -29,7 +29,6 @@ def prepare():
     """Stub the engine packages and make every command stop before it does any work."""
     for name in [name for name in os.environ if name.startswith("KVFERRY_")]:
         del os.environ[name]
-    os.environ["KVFERRY_NATIVE"] = "off"
     stubs.install()
     from kvferry.common import options
     from tests.compat import stored_keys

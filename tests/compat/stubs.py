@@ -4,8 +4,6 @@ import sys
 from importlib.machinery import ModuleSpec
 
 PACKAGES = {"ray", "sglang", "torch", "transformers", "verl", "vllm", "zmq"}
-# The core, now and in releases. It is optional, and the pure-Python fallback defines its API.
-CORES = ("kvferry.native._core", "kvferry.transfer.native._core")
 
 
 def _make_placeholder(name):
@@ -33,7 +31,7 @@ class _Placeholder(metaclass=_PlaceholderType):
 
 class _Finder:
     def find_spec(self, name, path, target=None):
-        return ModuleSpec(name, self, is_package=True) if name.partition(".")[0] in PACKAGES or name in CORES else None
+        return ModuleSpec(name, self, is_package=True) if name.partition(".")[0] in PACKAGES else None
 
     def create_module(self, spec):
         return None

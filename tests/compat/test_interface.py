@@ -9,7 +9,6 @@ import pytest
 
 from kvferry import __version__
 from kvferry.cli import main
-from kvferry.common.options import native_allowed, native_required
 from tests.compat import probe, python_api, routes, snapshots
 
 SNAPSHOTS = [(release, name) for name in probe.SECTIONS for release in snapshots.list_releases(f"{name}.json")]
@@ -54,12 +53,6 @@ def test_commands_flags_and_environment_variables_keep_working(observed):
         for source, new in zip((option["flag"], option["env"], "bare flag"), observed["options"][name][text], strict=False)
         for change in snapshots.find_changes(old, new, f"{name} from {source} {text}")
     )
-
-
-def test_flagless_environment_variables_of_earlier_releases_keep_working():
-    assert native_allowed({"KVFERRY_NATIVE": "on"})
-    assert not native_allowed({"KVFERRY_NATIVE": "off"})
-    assert native_required({"KVFERRY_REQUIRE_CORE": "1"})
 
 
 @pytest.mark.parametrize("flag", ["-V", "--version", "-h", "--help", "help"])

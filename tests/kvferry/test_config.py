@@ -50,13 +50,12 @@ def test_child_process_inherits_no_variable_that_overrides_its_defaults() -> Non
     ours = {
         "KVFERRY_VERIFY": "off",
         "KVFERRY_DISK_DIR": "/d",
-        "KVFERRY_NATIVE": "off",
-        "KVFERRY_REQUIRE_CORE": "1",
+        "KVFERRY_FEATURES": "core",
         "PATH": "/bin",
     }
     theirs = environment_of_children(ours)
     assert parse(DaemonConfig, to_arguments(DAEMON), theirs, prog="kvferry daemon") == DAEMON
-    assert theirs == {"KVFERRY_NATIVE": "off", "KVFERRY_REQUIRE_CORE": "1", "PATH": "/bin"}
+    assert theirs == {"KVFERRY_FEATURES": "core", "PATH": "/bin"}
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7300", "[::]:0"])

@@ -55,7 +55,7 @@ def _build_command(launcher, tests):
         *(launcher, "--net=netns", f"--timeout={max_seconds}", f"--mem={_GUEST_MIB}", f"--env=PYTHONPATH={ROOT}"),
         *(f"--env={variable}" for variable in GUEST_VARIABLES),
         *(f"--env={name}={os.environ.get(name, '')}" for name in _INHERITED_VARIABLES),
-        *("--env=KVFERRY_REQUIRE_CORE=1", "--env=KVFERRY_RDMA_VM=", "--"),
+        *("--env=KVFERRY_RDMA_VM=", "--"),
         *(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--color=no", "--verbose", "--durations=10", *tests),
     ]
 

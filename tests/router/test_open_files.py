@@ -13,7 +13,6 @@ import pytest
 from kvferry.control import Empty
 from kvferry.errors import OverloadedError, PeerUnavailableError
 from kvferry.proto.codec import api, rpc
-from kvferry.transfer import native
 from kvferry.types import OwnerId
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import ANSWER, REQUEST, FakeVllm, free_port, listening
@@ -199,5 +198,4 @@ async def test_a_sidecar_without_descriptors_does_not_blame_its_peer(tmp_path):
         with exhausted(pair.source.process.pid), pytest.raises(OverloadedError, match="the sender has no room"):
             await hand_off("first")
         report = await hand_off("second")
-        detail = "" if native.DETAIL == "native core" else native.describe_implementation()
-        assert (report.path.value, report.detail) == ("shm", detail)
+        assert (report.path.value, report.detail) == ("shm", "")

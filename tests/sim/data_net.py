@@ -18,6 +18,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
+import xxhash
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, PagesReady
@@ -25,7 +26,6 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import Layout
 from kvferry.native.status import Status
 from kvferry.node import RailUse
-from kvferry.transfer.native.fallback.frames import compute_digest
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass
@@ -351,12 +351,12 @@ class SimLink:
         if not write.given_up:
             write.payload = self._read(write)
             if self._net.draw_damage():
-                write.digest = compute_digest(part.data for part in write.payload)
+                write.digest = xxhash.xxh3_64_digest(b"".join(part.data for part in write.payload))
                 flip_bit(self._net.chance.choice(write.payload), self._net.chance)
 
     def is_intact(self, write: _Write) -> bool:
         assert write.payload is not None
-        return compute_digest(part.data for part in write.payload) == write.digest
+        return xxhash.xxh3_64_digest(b"".join(part.data for part in write.payload)) == write.digest
 
     def _read(self, write: _Write) -> list[Bytes]:
         if not write.given_up:

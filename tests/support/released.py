@@ -46,7 +46,7 @@ def check_out(directory, commit=COMMIT, *other_paths):
     _share_bytecode(directory, commit)
     shutil.copy(Path(__file__).with_name("released_site.py"), directory / "sitecustomize.py")
     # The tree has no compiled core, so it runs its pure-Python fallback.
-    return ("env", f"--chdir={directory}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={directory}")
+    return ("env", f"--chdir={directory}", f"PYTHONPATH={directory}")
 
 
 def backport_checkpoint_digest(directory):

@@ -29,7 +29,7 @@ def pytest_make_collect_report(collector):
 def _fail_dependency_skip(config, report):
     if report.skipped and not hasattr(report, "wasxfail") and config.getoption("--require-dependencies"):
         _, _, reason = report.longrepr
-        if _DEPENDENCY.search(reason) and "KVFERRY_NATIVE=off" not in reason:  # test-fallback disables the core on purpose
+        if _DEPENDENCY.search(reason):
             report.outcome = "failed"
             report.longrepr = f"--require-dependencies forbids this skip. {reason}"
     return report

@@ -20,7 +20,6 @@ STAGES = (
     "lint-ui",
     "sanitize-router",
     "setup-vllm",
-    "test-fallback",
     "test-wheel",
     "test-ui",
     "test-chart",
@@ -64,7 +63,7 @@ def test_at_most_three_stages_overlap_and_their_output_does_not_interleave(tmp_p
     script += 'echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
     output = run_ci(pytestconfig.rootpath, tmp_path, script).stdout
     assert max(accumulate(map(int, (tmp_path / "changes").read_text().split()))) <= 3
-    for stage in STAGES[STAGES.index("test-fallback") :]:
+    for stage in STAGES[STAGES.index("test-wheel") :]:
         assert f"=== {stage} ===\n{stage} began\n{stage} ended\n" in output
 
 

@@ -13,43 +13,25 @@ def project(tmp_path, pytestconfig):
     shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
     native = tmp_path / "kvferry/native"
     native.mkdir(parents=True)
-    (common := tmp_path / "kvferry/common").mkdir()
-    shutil.copy(pytestconfig.rootpath / "kvferry/common/values.py", common)
     (native / "module.cpp").touch()
     (native / "module.hpp").touch()
     return tmp_path
 
 
-def test_pip_shows_that_the_core_was_not_built(project):
+def test_pip_fails_and_names_the_package_of_a_missing_compiler(project):
     (project / "pyproject.toml").write_text('[project]\nname = "sample"\nversion = "1"\n')
-    env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": ""}
+    env = {**os.environ, "CC": "false", "CXX": "missing-compiler"}
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-build-isolation", "--target=installed", "."]
-    result = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=True)
-    assert result.stderr.count("cannot build its native core") == 1
-    assert "--force-reinstall" in result.stderr
-
-
-@pytest.mark.parametrize(
-    ("value", "status", "message"),
-    [
-        *((value, 0, "pure-Python fallback") for value in ("", "0", "False", "no", " off ")),
-        *((value, 1, "error:") for value in ("1", "TRUE")),
-        ("maybe", 1, "invalid KVFERRY_REQUIRE_CORE 'maybe'"),
-    ],
-)
-def test_require_core_setting_makes_a_failed_native_build_fatal(value, status, message, project):
-    env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": value}
-    command = [sys.executable, "setup.py", "--quiet", "build_ext"]
     result = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=False)
-    assert result.returncode == status, result
-    assert message in result.stderr
+    assert result.returncode == 1
+    assert "Install the package g++" in result.stderr
 
 
 def build_with(project, script, **variables):
     """Build with a compiler that runs the shell ``script`` for each object, whose path is in ``$2``."""
     compiler = project / "compiler"
-    compiler.write_text(f'case "$*" in *" -c "*) ;; *) exit 1;; esac\nwhile [ "$1" != -o ]; do shift; done\n{script}\n')
-    env = {**os.environ, "CXX": "sh compiler", "KVFERRY_REQUIRE_CORE": "", **variables}
+    compiler.write_text(f'case "$*" in *" -c "*) ;; *) exit 0;; esac\nwhile [ "$1" != -o ]; do shift; done\n{script}\n')
+    env = {**os.environ, "CXX": "sh compiler", **variables}
     command = [sys.executable, "setup.py", "--quiet", "build_ext"]
     return subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, check=False)
 
@@ -60,9 +42,11 @@ def test_objects_of_a_killed_compiler_are_compiled_again(project):
     assert [path.read_text() for path in project.rglob("*.o")] == ["complete\n"] * 2
 
 
-def test_warning_gives_the_first_error_of_the_compiler(project):
-    result = build_with(project, "echo 'a.h:1:2: fatal error: Python.h: No such file or directory' >&2; exit 1")
-    assert "Cause: Python.h: No such file or directory" in result.stderr
+@pytest.mark.parametrize(("header", "package"), [("Python.h", "python3-dev"), ("xxhash.h", "libxxhash-dev")])
+def test_failed_build_names_the_package_of_a_missing_header(project, header, package):
+    result = build_with(project, f"echo 'a.h:1:2: fatal error: {header}: No such file or directory' >&2; exit 1")
+    assert result.returncode == 1
+    assert f"Install the package {package} " in result.stderr
 
 
 def test_max_jobs_limits_concurrent_compilers(project):

@@ -111,9 +111,8 @@ class Rig:
         self._closing.append(made.close)
         return made
 
-    def child_target(self, layout: Layout = LAYOUT, *, native: str = "") -> ChildTarget:
-        """``native``: as KVFERRY_NATIVE, where not as here."""
-        made = ChildTarget(self.directory, layout, native)
+    def child_target(self, layout: Layout = LAYOUT) -> ChildTarget:
+        made = ChildTarget(self.directory, layout)
         self._closing.append(made.close)
         return made
 
@@ -147,10 +146,9 @@ class Rig:
 class ChildTarget:
     """A receiving side that is another process: see ``ferry_child`` for what it answers."""
 
-    def __init__(self, directory: FilePath, layout: Layout, native: str) -> None:
-        environ = {**os.environ, **({"KVFERRY_NATIVE": native} if native else {})}
+    def __init__(self, directory: FilePath, layout: Layout) -> None:
         command = [*CHILD_COMMAND, "receiver", str(directory), layout.to_json()]
-        self._child = subprocess.Popen(command, cwd=ROOT, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._child = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._layout = layout
 
     def ticket(self, tokens: int) -> Ticket:

@@ -42,7 +42,6 @@ from kvferry.errors import (
 from kvferry.handoff import Grant, HandoffReport, PagesReady
 from kvferry.launch.cluster import free_port
 from kvferry.layout import CROSS_LAYER, NHD, DType, Layout
-from kvferry.transfer import native
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES
@@ -823,19 +822,6 @@ def test_same_host_transfer_from_unshared_memory_succeeds_and_reports_using_proc
     assert "process_vm_readv" in handoff.finish().result(PATIENCE).detail
     target.gate.wait_complete(grant)
     assert np.array_equal(target.pages(grant), source.pages(blocks, 40))
-
-
-@pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
-def test_native_core_and_python_fallback_interoperate(rig: Rig, path: Path) -> None:
-    here = "core" if native.DETAIL == "native core" else "twin"
-    target = rig.child_target(LARGE, native="off" if here == "core" else "on")
-    source = rig.source(POLICIES[path], LARGE)
-    ticket = target.ticket(300)
-    blocks = source.blocks(300)
-    handoff = source.engine.open(ticket, blocks, PATIENCE)
-    send_all(handoff, spans_by_layer(ticket.grant, LARGE.layers))
-    assert target.wait(ticket) == "complete"
-    assert target.digest(ticket) == digest(source.pages(blocks, 300))
 
 
 def test_the_link_that_was_idle_longest_makes_room_for_another_peer(

@@ -9,14 +9,13 @@ import numpy as np
 import pytest
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.transfer import native
 from kvferry.transfer.native.verbs import VerbsLink
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.types import Path
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig
 from tests.transfer.fleet import RANKS_PER_SIDECAR, SECONDS, RanksProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(native.Polled is None, reason="the fallback has a thread per link")]
+pytestmark = pytest.mark.slow
 
 NUM_PREFILL_RANKS = 32
 MAX_THREADS = 64

@@ -274,7 +274,7 @@ def _bind_calls(sock: socket.socket) -> tuple[Callable[[bytes, int], int], Calla
 
     Prefer the C++ versions. They do not release the GIL for these short calls, which avoids switches to other Python threads.
     """
-    if native.send_now is not None and type(sock) is socket.socket:
+    if type(sock) is socket.socket:
         return partial(native.send_now, sock.fileno()), partial(native.receive_now, sock.fileno())
     return sock.send, partial(sock.recv, _READ_BYTES)
 

@@ -311,6 +311,6 @@ def begin_checksums(checks: Checks | None, pool: Layout, blocks: Blocks, target:
     If every block is verified (``--verify full``), the result is always None. That mode must also catch a page that is
     overwritten after it became ready, which an early hash would miss.
     """
-    if not isinstance(checks, Checksummer) or native.Hasher is None or grant.checksum_every <= 1:
+    if not isinstance(checks, Checksummer) or grant.checksum_every <= 1:
         return None
     return RunningChecksums(checks, pool, blocks, target, grant) if checked_blocks(target, grant) else None

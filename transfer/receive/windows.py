@@ -57,7 +57,6 @@ class WindowOpener:
         is_regular = not (within or grant.tokens % layout.block_tokens or layout.layer_dims)
         if not (
             is_regular
-            and native.open_block_window is not None
             and isinstance(windows, native.Endpoint)
             and native.open_block_window(windows, grant.grant, grant.epoch, self._region, grant.blocks, first, *self._planes)
         ):
@@ -65,8 +64,8 @@ class WindowOpener:
 
 
 def bind_expect_window(windows: Windows) -> Callable[[int, bool], None] | None:
-    """Return the function that makes the writes to a window wait until it is opened, or None without the native core."""
-    if native.expect_window is None or not isinstance(windows, native.Endpoint):
+    """Return the function that makes the writes to a window wait until it is opened, or None for a simulated endpoint."""
+    if not isinstance(windows, native.Endpoint):
         return None
     return partial(native.expect_window, windows)
 
@@ -78,7 +77,7 @@ def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> 
     """
     planes = find_writable_planes(layout, grant)
     ((offsets,), lengths), (steps,) = planes
-    if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
+    if isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
         # Fast path: the byte ranges that the peer may write often repeat at a constant stride, such as once per layer. The C++

@@ -91,7 +91,7 @@ class BlockPlanner:
         self.block_bytes = len(self._layers) * target.block_tokens * cell_bytes
         self.block_pages = len(self._layers) * source.tensors
         self._max_blocks = 0
-        if native.BlockRuns is not None and (pools := find_block_geometry(source, target)):
+        if pools := find_block_geometry(source, target):
             pattern = pools.find_block_pattern(self._layers)
             ours, theirs = (
                 (side.blocks, side.block_step, runs.tolist()) for side, runs in zip(pools.sides, pattern.offsets, strict=True)

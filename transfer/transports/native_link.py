@@ -16,15 +16,10 @@ from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Completion
 
-__all__ = ["NativeLink", "NativeTransport", "slowness"]
-
-_CORE = "native core"
-
-
-def slowness(*others: str) -> str:
-    """Join the reasons why a path is slow: the pure-Python fallback, if in use, then ``others``. Empty if there are none."""
-    fallback = "" if native.DETAIL == _CORE else native.describe_implementation()
-    return ", ".join(each for each in (fallback, *others) if each)
+__all__ = [
+    "NativeLink",
+    "NativeTransport",
+]
 
 
 class NativeTransport:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import logging
 
 from kvferry.clock import Clock
-from kvferry.common.logs import shown
 from kvferry.errors import InternalError
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Transport
-from kvferry.transfer.transports.native_link import slowness
 from kvferry.transfer.transports.shm import ShmTransport
 from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
 from kvferry.transfer.transports.verbs import RdmaTransport
@@ -37,8 +35,6 @@ def transports(
     registered = regions.told(Path.TCP)
     if not registered or registered[_POOL_REGION].size < identity.layout.pool_bytes:
         raise InternalError("the pool is not registered", why=f"its layout needs {identity.layout.pool_bytes} bytes")
-    if slowness():
-        log.warning("transfers are using a slow implementation %s", shown(by=slowness()))
     available: dict[Path, Transport] = {
         Path.SHM: ShmTransport(identity, regions),
         Path.TCP: TcpTransport(identity, regions, tcp, clock),

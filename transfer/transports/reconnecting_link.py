@@ -22,7 +22,7 @@ from kvferry.transfer import native
 from kvferry.transfer.send.connect import unreached
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.transfer.transport import Completion
-from kvferry.transfer.transports.native_link import NativeLink, slowness
+from kvferry.transfer.transports.native_link import NativeLink
 from kvferry.types import NodeAddress, Path
 
 __all__ = ["RESUME_SECONDS", "ReconnectingLink", "redial_pause"]
@@ -67,7 +67,7 @@ class ReconnectingLink(NativeLink):
         join: Callable[[int, float], None],
         clock: Clock,
     ) -> None:
-        super().__init__(link, slowness())
+        super().__init__(link, "")
         self._target = target
         self._path = path
         self._next_stream = 0
@@ -245,7 +245,7 @@ class ReconnectingLink(NativeLink):
             return False
         if num_streams < self._target_streams:
             self._target_streams = num_streams
-            self._detail = slowness(f"streams: {num_streams}, limited by device resources")
+            self._detail = f"streams: {num_streams}, limited by device resources"
         log.warning("link has fewer streams than configured %s", shown(peer=self._target, streams=num_streams, error=error))
         return True
 

@@ -17,7 +17,7 @@ from kvferry.transfer.protocol.sockets import close_all
 from kvferry.transfer.protocol.wire import Hello, RegionKind
 from kvferry.transfer.regions import peer_memories
 from kvferry.transfer.send.connect import dial, greet, placed
-from kvferry.transfer.transports.native_link import NativeLink, NativeTransport, slowness
+from kvferry.transfer.transports.native_link import NativeLink, NativeTransport
 from kvferry.types import NodeAddress, Path
 
 __all__ = ["ShmTransport", "peer_process"]
@@ -49,7 +49,7 @@ class ShmTransport(NativeTransport):
             finally:
                 close_all([*ring, *peer_fds])
         reasons = sorted({_SLOW_PATH_REASONS[region.kind] for region in advertised if region.size})
-        link = NativeLink(raw_link, slowness(*reasons))
+        link = NativeLink(raw_link, ", ".join(filter(None, reasons)))
         self._links.add(link)
         return link
 

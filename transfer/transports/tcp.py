@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from kvferry.clock import Clock
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer import native
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.sockets import close_all, is_same_host
 from kvferry.transfer.protocol.wire import Hello, Identity
@@ -103,7 +102,7 @@ class TcpTransport(NativeTransport):
 
         max_streams = self._options.max_streams or 0
         link: ReconnectingLink
-        if max_streams and native.TcpControls is not None:
+        if max_streams:
             link = TunedLink(native_link, target, connect_stream, connect_extra, self._clock)
         else:
             link = ReconnectingLink(native_link, target, Path.TCP, connect_stream, self._clock)

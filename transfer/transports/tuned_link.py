@@ -47,7 +47,7 @@ _DIAL_PAUSE_SECONDS = 2.0
 
 
 class TunedLink(ReconnectingLink):
-    """Behaves like its base class until :meth:`start_tuning`. It needs the native core.
+    """Behaves like its base class until :meth:`start_tuning`.
 
     ``join_extra(position, seconds)`` connects an extra stream. ``position`` selects its source address, round-robin.
     """

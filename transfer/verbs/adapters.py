@@ -91,7 +91,7 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
 
 
 def require_software() -> None:
-    """Raise ConfigError if this process could not use any RDMA port, for lack of the native core or of libibverbs."""
+    """Raise ConfigError if this process could not use any RDMA port, because the native core or the host lacks libibverbs."""
     require_core()
     choose_binding()
 

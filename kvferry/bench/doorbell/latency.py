@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvferry.common.installation import build_module_command
-from kvferry.transfer.native import DETAIL, Doorbell, create_doorbell
+from kvferry.transfer.native import Doorbell, create_doorbell
 from kvferry.transfer.send.doorbell import Kind, announcements
 
 __all__ = ["DoorbellCost", "measure_doorbell"]
@@ -31,13 +31,11 @@ class DoorbellCost:
         first: Duration of a layer's first ``ring`` call, when CPU caches are cold from computing.
         next: Duration of each of the seven calls that follow immediately.
         heard: Latency from the start of the first call until ``drain`` returns it in the consumer.
-        detail: Whether the native core or the pure-Python fallback ran.
     """
 
     first: tuple[float, float]
     next: tuple[float, float]
     heard: tuple[float, float]
-    detail: str
 
 
 def measure_doorbell(layers: int = 2000) -> DoorbellCost:
@@ -57,7 +55,6 @@ def measure_doorbell(layers: int = 2000) -> DoorbellCost:
         _compute_percentiles([cost[0] for cost in costs]),
         _compute_percentiles([item for cost in costs for item in cost[1:]]),
         latency,
-        DETAIL,
     )
 
 

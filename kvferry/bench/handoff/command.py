@@ -20,9 +20,7 @@ from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.validation import require_memory, require_values
 from kvferry.common.priority import go_first
-from kvferry.errors import ConfigError
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.transports.native_link import slowness
 from kvferry.types import DevicePath
 
 __all__ = ["run"]
@@ -79,8 +77,6 @@ def _check_config(config: BenchHandoffConfig) -> None:
     require_values(paths=config.paths, models=config.models, totals=config.totals)
     if config.baseline:
         check_checkout(config.baseline)
-    if why := slowness():
-        raise ConfigError("bench handoff needs the native core", why=why, hint="Reinstall kvferry with a C++ compiler available.")
     paths = () if config.links else config.paths
     if BenchPath.NOOP in paths:
         require_core()

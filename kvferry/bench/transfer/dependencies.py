@@ -15,7 +15,7 @@ __all__ = ["check_dependencies"]
 def check_dependencies(impl: Impl) -> ConfigError | None:
     """Return the error to raise if ``impl`` needs software that is not installed, otherwise None."""
     match impl:
-        case Impl.KVFERRY:
+        case Impl.KVFERRY | Impl.LIMIT | Impl.LIMIT_TWO_THREADS | Impl.MEMCPY:
             return None
         case Impl.NIXL | Impl.NIXL_TUNED:
             return _check_package(impl, "nixl_cu12", "nixl-cu12")
@@ -23,11 +23,6 @@ def check_dependencies(impl: Impl) -> ConfigError | None:
             return _check_package(impl, "mooncake", "mooncake-transfer-engine-non-cuda")
         case Impl.PERFTEST:
             return check_perftest()
-        case Impl.LIMIT | Impl.LIMIT_TWO_THREADS | Impl.MEMCPY:
-            if find_spec("kvferry.native._core") is not None:
-                return None
-            hint = "Reinstall kvferry with a C++ compiler available, or omit --baseline."
-            return ConfigError("--baseline needs the native core, which was not built", hint=hint)
         case _:
             assert_never(impl)
 

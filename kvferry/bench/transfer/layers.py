@@ -15,7 +15,6 @@ from kvferry.bench.transfer.processes import PairError, Usage
 from kvferry.bench.transfer.results import Row
 from kvferry.bench.transfer.runner import Contender, list_contenders
 from kvferry.bench.transfer.workload import Op
-from kvferry.transfer.native import DETAIL
 from kvferry.types import Path
 
 __all__ = ["count_layer_steps", "measure_layers"]
@@ -72,7 +71,6 @@ def _measure_row(config: BenchConfig, directory: FilePath, contender: Contender,
         tail_ms=statistics.median(timing.tail for timing in layerwise) * 1e3 if measured else None,
         whole_ms=statistics.median(timing.whole for timing in whole) * 1e3 if measured else None,
         variant=str(contender.variant) if contender.variant else None,
-        detail=DETAIL,
         error=error,
         data_threads=count_data_threads(Impl.KVFERRY, path, config.threads, contender.streams),
     )

@@ -11,7 +11,6 @@ from rich.table import Table
 from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.cost import Cost
 from kvferry.bench.transfer.results import Ratio, Row
-from kvferry.transfer.native import describe_implementation
 
 __all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "show_sweep", "size_text"]
 
@@ -23,8 +22,6 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
     for pattern in dict.fromkeys(row.pattern for row in rows):
         _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
     console.print("threads: per process, counting those that move data or busy-poll")
-    for detail in dict.fromkeys(row.detail for row in rows if row.detail is not None):
-        console.print(f"kvferry: {describe_implementation(detail)}", markup=False)
     _show_many(console, rows)
     _show_layers(console, rows)
     if not found:

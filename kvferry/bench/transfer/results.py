@@ -54,7 +54,6 @@ class Row:
         finish_spread: For the "many" pattern, the latest finish time divided by the earliest.
         tail_ms: For the "layers" pattern, the wait after the last layer is computed if each layer is sent immediately.
         whole_ms: For the "layers" pattern, the same wait if all layers are sent at the end.
-        detail: Whether kvferry used the native core or the pure-Python fallback.
         error: The failure that prevented some or all rounds.
         data_threads: Threads per process that move data or busy-poll for it.
         variant: In a sweep, the flag by which this row differs from the base settings.
@@ -79,7 +78,6 @@ class Row:
     finish_spread: float | None = None
     tail_ms: float | None = None
     whole_ms: float | None = None
-    detail: str | None = None
     error: str | None = None
     data_threads: int | None = None
     variant: str | None = None

@@ -20,7 +20,6 @@ from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.results import Row, Sample, SampleSet, summarize_samples
 from kvferry.bench.transfer.sweep import Variant, list_variants
 from kvferry.bench.transfer.workload import BATCHES, Op, Task, Timing, Warmup, Workload
-from kvferry.transfer.native import DETAIL
 from kvferry.types import Path
 
 __all__ = ["Contender", "Measurement", "Runner", "list_contenders", "list_measurements"]
@@ -209,7 +208,6 @@ class Runner:
         return Workload(measurement.op, measurement.pattern, measurement.size, total, self._regions.size, round_index, batches)
 
     def _empty_row(self, contender: Contender, measurement: Measurement) -> Row:
-        is_kvferry = contender.impl is Impl.KVFERRY
         threads = {Impl.KVFERRY: self._config.threads, Impl.LIMIT_TWO_THREADS: 2, Impl.MEMCPY: 1, Impl.LIMIT: 1}.get(
             contender.impl
         )
@@ -230,7 +228,6 @@ class Runner:
             threads=threads if contender.path is Path.SHM else None,
             streams=contender.streams,
             variant=str(contender.variant) if contender.variant else None,
-            detail=DETAIL if is_kvferry else None,
             error=self.errors.get(contender),
             data_threads=count_data_threads(contender.impl, contender.path, self._config.threads, contender.streams),
         )

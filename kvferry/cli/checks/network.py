@@ -7,7 +7,6 @@ import os
 import resource
 import socket
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 from kvferry.cli.checks.row import CheckState, Row
@@ -16,13 +15,11 @@ from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
-from kvferry.node import NodeInfo, describe_core_error
 from kvferry.workers.session.embedded import locate_scratch
 
 __all__ = ["descriptor_passing", "directory", "http_port", "ipv6", "loopback_tcp", "open_files"]
 
 _TIMEOUT_SECONDS = 5.0
-_MAX_NAMED_SIDECARS = 3
 _MIN_OPEN_FILES = 4096
 """Enough file descriptors for a few hundred peers with several connections each."""
 
@@ -99,7 +96,7 @@ def ipv6() -> Row:
 def directory(target: str) -> Row:
     """Check that the cluster directory at ``target`` responds, and that a Redis allows all that kvferry does there.
 
-    The result also names sidecars that run without the native core. Credentials are redacted from it.
+    Credentials are redacted from the result.
     """
     try:
         return asyncio.run(_check_directory(target))
@@ -123,16 +120,8 @@ async def _check_directory(target: str) -> Row:
         nodes = await client.nodes()
     finally:
         await client.close()
-    findings += _describe_missing_cores(nodes)
     why = "; ".join([f"{redact(target)} is reachable and lists {format_count(len(nodes), 'node')}", *findings])
     return Row("directory", CheckState.SLOW if findings else CheckState.OK, why, hint, needed=True)
-
-
-def _describe_missing_cores(nodes: Sequence[NodeInfo]) -> list[str]:
-    findings = sorted(redact(describe_core_error(node)).removesuffix(".") for node in nodes if node.core_error)
-    if len(findings) <= _MAX_NAMED_SIDECARS:
-        return findings
-    return [*findings[:_MAX_NAMED_SIDECARS], f"{len(findings)} sidecars in all lack the native core"]
 
 
 def _listen(path: Path) -> socket.socket:

@@ -17,23 +17,16 @@ _ROOT = Path("/")
 
 
 def native_core() -> Row:
-    """Check whether transfers use the native core or the pure-Python fallback."""
-    from kvferry.transfer.native import DETAIL, describe_implementation
-    from kvferry.transfer.native.verbs import require_core
-
-    if DETAIL.startswith("native core"):
-        try:
-            require_core()
-        except ConfigError:
-            return Row(
-                "native core", CheckState.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time"
-            )
-        return Row("native core", CheckState.OK, "compiled and loaded, with RDMA")
-    hint = (
-        "Leave KVFERRY_NATIVE unset, and install a C++17 compiler and Python's headers. Then repeat your pip install with "
-        "--force-reinstall --no-deps --no-cache-dir, and with KVFERRY_REQUIRE_CORE=1, which shows why a build fails."
-    )
-    return Row("native core", CheckState.SLOW, f"transfers use the {describe_implementation()}", hint)
+    """Check that the native core loads, and whether it has RDMA."""
+    try:
+        from kvferry.transfer.native.verbs import require_core
+    except ImportError as error:
+        return Row("native core", CheckState.MISSING, str(error), needed=True)
+    try:
+        require_core()
+    except ConfigError:
+        return Row("native core", CheckState.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time")
+    return Row("native core", CheckState.OK, "compiled and loaded, with RDMA")
 
 
 def packages(extra: str, purpose: str) -> Row:

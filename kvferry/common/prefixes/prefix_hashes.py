@@ -16,7 +16,6 @@ from kvferry import native
 
 __all__ = ["hash_blocks", "shorten_hash"]
 
-_HAS_CORE = native.hashing is not None
 _MASK = (1 << 64) - 1
 
 
@@ -30,16 +29,7 @@ def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArr
     if not isinstance(parent, int):
         parent = int.from_bytes(hashlib.blake2b(json.dumps(parent).encode(), digest_size=8).digest(), signed=True)
     packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
-    if _HAS_CORE:
-        return native.hashing.chain_hashes(parent, packed, block_size)
-    state = parent & _MASK
-    hashes = []
-    for block in packed[: len(packed) // block_size * block_size].reshape(-1, block_size).tolist():
-        for token in block:
-            state = (state + token + 1) * 0x9E3779B97F4A7C15 & _MASK
-            state ^= state >> 29
-        hashes.append(state - (state >> 63 << 64))
-    return hashes
+    return native.hashing.chain_hashes(parent, packed, block_size)
 
 
 def shorten_hash(engine_hash: int | bytes) -> int:

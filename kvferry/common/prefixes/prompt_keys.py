@@ -18,9 +18,8 @@ from typing import cast
 import numpy as np
 
 from kvferry import native
-from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace, block_keys, hash_root
+from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace, hash_root
 
-_HAS_CORE = native.hashing is not None
 _TOKEN_BYTES = 4
 _MAX_CHUNK_TOKENS = 1024
 _MAX_CHUNK_BLOCKS = 64
@@ -32,7 +31,7 @@ def pack_tokens(tokens: Sequence[int]) -> array[int]:
     """Return a copy of token IDs as an array of uint32, which is cheap to slice, hash and pickle."""
     if isinstance(tokens, array | memoryview) and memoryview(tokens).format in ("i", "I"):
         return array("I", tokens.tobytes())
-    if _HAS_CORE and type(tokens) is list and (packed := native.hashing.pack_tokens(tokens)):
+    if type(tokens) is list and (packed := native.hashing.pack_tokens(tokens)):
         return array("I", packed)
     return array("I", tokens)
 
@@ -49,8 +48,6 @@ def hash_prompt(
 
     The keys equal those of :func:`kvferry.keys.block_keys`. It is fastest if ``token_ids`` is an array of uint32.
     """
-    if not _HAS_CORE:
-        return block_keys(namespace, fingerprint, block_tokens, token_ids, extra_keys, block_extras)
     packed = pack_tokens(token_ids).tobytes()
     block_bytes = block_tokens * _TOKEN_BYTES
     num_blocks = len(packed) // block_bytes

@@ -96,7 +96,7 @@ class Store:
         allocator: For looking up blocks without the lock. Do not iterate over its dictionaries, which other threads may change.
         stored_layout: The layout of the blocks on disk and in object storage. Only its axis order can differ from ``layout``.
         quotas: The limits at the pool's full size. A store that stays smaller lowers those that are percentages.
-        expect_window: Makes the writes under a grant wait until it is opened, or ends that. Only the native core has it.
+        expect_window: Makes the writes under a grant wait until it is opened, or ends that.
     """
 
     def __init__(

@@ -17,7 +17,6 @@ from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting, surviving
 from kvferry.errors import ConfigError
 from kvferry.kvstore.directory import Directory
-from kvferry.router import native
 from kvferry.router.misses.history import Note, PromptHistory
 from kvferry.router.shared.cipher import Cipher
 from kvferry.router.shared.state import DAY, SharedState
@@ -64,7 +63,7 @@ class PromptExchange:
     async def run(self) -> None:
         """Send and receive until cancelled. An embedded directory has only one router."""
         stream = open_stream(self._directory, PROMPTS_KEY)
-        if stream is None or native.prompts is None:
+        if stream is None:
             return
         has_notes = asyncio.Event()
         self.history.on_note = has_notes.set

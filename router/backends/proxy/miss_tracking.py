@@ -20,7 +20,6 @@ from kvferry.common.supervisor import Spawn
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.router import native
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.registry import Registry
@@ -59,9 +58,7 @@ _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
 
 
 class MissLedger:
-    """What the requests to one kind of engine share. Without the native core, misses are not tracked."""
-
-    is_enabled = native.prompts is not None
+    """What the requests to one kind of engine share."""
 
     def __init__(self, *, channels: Channels, clock: Clock, metrics: Metrics, registry: Registry, spawn: Spawn) -> None:
         self.clock = clock

@@ -19,7 +19,6 @@ from aiohttp import web
 
 from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.trails import RECORD_KEY
-from kvferry.native import WHY_MISSING
 from kvferry.router import native
 from kvferry.router.api.connections import ClientConnection
 from kvferry.router.backends.proxy.failover.journal import Journal
@@ -64,8 +63,6 @@ class NativeRelay:
         self._metrics = metrics
         self._threads: list[_Thread] = []
         self._max_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
-        if native.Relay is None:
-            log.warning("streams take more CPU time without the native relay: %s", WHY_MISSING)
 
     def choose_thread(self) -> _Thread:
         """Return the thread for another stream. Raises OSError or RuntimeError if it cannot be started."""
@@ -95,7 +92,7 @@ class NativeStream:
         self._relay = relay
         self._run = run
         self._client = client
-        self._obstacle = "core" if native.Relay is None else "format" if client is None else ""
+        self._obstacle = "format" if client is None else ""
         self._num_futile = 0
         self._has_relayed = False
         self._end_loan: Callable[[], None] | None = None

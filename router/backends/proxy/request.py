@@ -222,7 +222,7 @@ class ProxyRequest(ABC, Generic[B]):
         """Prepare to explain the cache misses of a request that generates tokens. Raises InvalidRequestError."""
         call = self.call
         ledger = self._backend.misses
-        if not ledger.is_enabled or call.body.get("prompt_embeds") or is_batch(call.body):
+        if call.body.get("prompt_embeds") or is_batch(call.body):
             return
         is_sglang = self._backend.engine == SGLANG
         arguments = call.body, self.encoded, ledger.seed, self._drops_billing

@@ -30,7 +30,6 @@ def rows_of(*flags: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
 
 @pytest.mark.slow
 def test_json_output_has_rows_and_ratios() -> None:
-    pytest.importorskip("kvferry.native._core", reason="the native core, which has the baselines, is not built")
     rows, ratios = rows_of("--sizes=4KiB,64KiB", "--total=2MiB", "--rounds=2", "--limit")
     contenders = {("kvferry", "shm"), ("kvferry", "tcp"), ("limit", "shm"), ("limit", "tcp")}
     contenders |= {("limit-2-threads", "shm"), ("limit-memcpy", "shm")}
@@ -133,7 +132,6 @@ def test_missing_competitor_library_is_reported_with_the_pip_extra_that_installs
 
 @pytest.mark.slow
 def test_table_and_chart_name_baselines_and_thread_counts(tmp_path):
-    pytest.importorskip("kvferry.native._core", reason="the native core, which has the baselines, is not built")
     chart = tmp_path / "chart.svg"
     output = run("--sizes=4KiB", "--total=64KiB", "--rounds=1", "--paths=shm", "--threads=3", "--limit", f"--plot={chart}").stdout
     threads = {words[0]: words[2] for words in map(str.split, output.splitlines()) if words[1:2] == ["shm"]}

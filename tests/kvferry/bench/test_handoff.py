@@ -10,8 +10,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytest.importorskip("kvferry.native._core")
-
 from kvferry.bench.handoff import report
 from kvferry.bench.handoff.baseline import importing_from
 from kvferry.bench.handoff.config import BenchModel, BenchPath

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("kvferry.native._core")
-
 from kvferry.bench.handoff.config import BenchLink
 from kvferry.bench.handoff.shaped import report
 from kvferry.bench.handoff.shaped.calibration import Calibration, calibrate

@@ -25,7 +25,6 @@ from kvferry.cli.checks.row import CheckState, Row
 from kvferry.cli.doctor import examine
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
-from kvferry.transfer import native
 from kvferry.transfer.verbs import connection
 from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.connection import Capacity
@@ -58,7 +57,7 @@ def test_doctor_passes_on_this_machine(capsys: pytest.CaptureFixture[str]) -> No
     for what in ("shared memory", "memory", "unix sockets", "TCP on loopback", "port 0"):
         assert row_of(found, what)["state"] == "ok"
         assert row_of(found, what)["needed"]
-    assert (row_of(found, "native core")["state"] == "ok") is (native.DETAIL == "native core")
+    assert row_of(found, "native core")["state"] == "ok"
 
 
 def test_table_shows_the_state_of_every_check(capsys: pytest.CaptureFixture[str]) -> None:
@@ -68,13 +67,6 @@ def test_table_shows_the_state_of_every_check(capsys: pytest.CaptureFixture[str]
         (state,) = re.findall(rf"^(\w+) +{re.escape(row.what)} {{2,}}", shown, re.MULTILINE)
         assert state == row.state.value
     assert ("All required checks passed." in shown) == ("\nslow " not in shown)
-
-
-def test_verdict_names_a_missing_core_and_the_advice_rebuilds_it(monkeypatch, capsys):
-    monkeypatch.setattr("kvferry.transfer.native.DETAIL", "the core was not built")
-    assert main(["doctor", "--port=0", "--pool-bytes=64KiB"]) == 0
-    assert "these slow it down: native core" in capsys.readouterr().out
-    assert "--force-reinstall" in software.native_core().hint
 
 
 def test_torch_is_not_imported() -> None:
@@ -421,7 +413,6 @@ def test_only_a_failed_required_check_prevents_serving() -> None:
 
 @pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])
 def test_doctor_reports_whether_the_build_supports_rdma_even_without_a_nic(monkeypatch, link, words):
-    monkeypatch.setattr("kvferry.transfer.native.DETAIL", "native core")
     monkeypatch.setattr("kvferry.transfer.native.verbs.VerbsLink", link)
     assert words in software.native_core().why
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvferry import config
-from kvferry.common.options import native_required, parse, to_arguments
+from kvferry.common.options import parse, to_arguments
 from kvferry.config import Bandwidth, Engine, PathPolicy, Quota, SharePrompts
 from kvferry.errors import ConfigError
 from kvferry.types import Eviction
@@ -131,10 +131,6 @@ def test_blank_environment_variables_are_treated_as_unset(command, capsys):
 
 def test_router_with_explicit_vllm_urls_accepts_a_kvferry_directory_variable_meant_for_sidecars():
     assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
-
-
-def test_native_core_is_optional_if_its_require_variable_is_zero():
-    assert native_required({"KVFERRY_REQUIRE_CORE": "0"}) is False
 
 
 def test_split_prefill_is_an_alias_of_share_prompts():

@@ -14,7 +14,6 @@ from kvferry.errors import PeerUnavailableError, PermissionDeniedError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.security import Credentials, PeerRole
-from kvferry.transfer import native
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.protocol.wire import Identity, StartTls, Welcome, encode
 from kvferry.transfer.send import connect
@@ -130,7 +129,6 @@ def test_client_rejects_a_server_certificate_with_the_wrong_role_or_ca(pki, tmp_
             authenticate_server(near, Credentials(pki / "sidecar").get(), [PeerRole.SIDECAR], pytest.fail, SECONDS)
 
 
-@pytest.mark.skipif(native.TcpControls is None, reason="needs the native core")
 def test_link_adds_streams_with_mtls(pki, tmp_path):
     security.configure(pki / "sidecar")
     with PacedLink(tmp_path, 40e6, max_streams=4) as paced:

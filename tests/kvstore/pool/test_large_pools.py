@@ -11,12 +11,9 @@ import pytest
 
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
-from kvferry.transfer import native
 from kvferry.types import Eviction
 from tests.kvstore.pool.line_counts import count_lines
 from tests.kvstore.pool.prompts import make_keys, serve
-
-pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from kvferry.control import Acquire, OpenRank
 from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.proto.codec import api
-from kvferry.transfer import native
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.stores import ADMIN_KEY, call, compute_keys, run_blocks, serve, store_fleet
@@ -43,8 +42,7 @@ async def test_router_that_only_hosts_the_directory_lists_instances_and_handoffs
             ("d", "decode", "vllm", "ready", 2, ""),
         ]
         overview = await fleet.admin("GetCluster")
-        fallback_warnings = [] if native.DETAIL == "native core" else [f"p → d: {native.describe_implementation()}"]
-        assert [each["message"] for each in overview["warnings"]] == fallback_warnings
+        assert [each["message"] for each in overview["warnings"]] == []
         assert [(each["prefill"], each["decode"], each["path"], each["numFailed"]) for each in overview["links"]] == [
             ("p", "d", "shm", 0)
         ]

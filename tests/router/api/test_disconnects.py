@@ -15,7 +15,6 @@ from random import Random
 import httpx
 import pytest
 
-from kvferry.router import native
 from tests.fakes import https
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import merge
@@ -147,5 +146,5 @@ async def test_router_survives_clients_that_disconnect(scheme, run_seed, tmp_pat
             await eventually(is_idle, "every request has ended", 60)
             response = await http.post("/v1/chat/completions", json=CHAT | {"stream": True, "user": "end"})
             assert merge(stream_events(response))["content"] == TEXT
-            assert ('relay="native"' in (await http.get("/metrics")).text) == (scheme == "http" and native.Relay is not None)
+            assert ('relay="native"' in (await http.get("/metrics")).text) == (scheme == "http")
     assert not re.findall(r".*(?:Traceback|ERROR).*", (tmp_path / "log").read_text())

@@ -9,7 +9,6 @@ import anthropic
 import openai
 import pytest
 
-from kvferry.router import native
 from tests.fakes import https, sse
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import merge
@@ -32,7 +31,7 @@ SDK_CALLS = {
 @pytest.fixture(params=["native", "python"])
 def relay(request, monkeypatch):
     if request.param == "python":
-        monkeypatch.setattr(native, "Relay", None)
+        monkeypatch.setattr("kvferry.router.backends.proxy.native.NativeStream.lend", lambda *_: False)
 
 
 def freeze_after(num_events, keep_alive=KEEP_ALIVE):

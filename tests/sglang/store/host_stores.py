@@ -213,7 +213,7 @@ def check_hosts(socket_dirs):
 def start_sidecar(servers, python, name, *flags, tree=None):
     port = next(ports)
     socket_dir = servers.directory / name
-    command = ["env", f"--chdir={tree}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={tree}"] if tree else []
+    command = ["env", f"--chdir={tree}", f"PYTHONPATH={tree}"] if tree else []
     command += [
         python,
         "-m",

@@ -18,7 +18,7 @@ def test_every_sglang_host_pool_type_loads_its_stored_pages_including_those_of_e
         released.check_out(tmp_path / commit, commit)
     # The process numbers its ports from the start again, so it needs a network namespace without the other tests' servers.
     command = [Path(__file__).parents[1] / "run", PYTHON, "-m", "tests.sglang.store.host_stores", tmp_path, sys.executable]
-    env = os.environ | CPU_ENVIRONMENT | {"KVFERRY_REQUIRE_CORE": "0"}  # The releases are not compiled.
+    env = os.environ | CPU_ENVIRONMENT
     process = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stderr[-5000:]
     results = json.loads(process.stdout.splitlines()[-1])

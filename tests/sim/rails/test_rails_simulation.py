@@ -4,13 +4,12 @@ import json
 
 import pytest
 
-from kvferry.transfer import native
 from kvferry.transfer.native import verbs
 from tests.sim.rails.launcher import launch
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(verbs.VerbsLink is None or native.DETAIL != "native core", reason="the native core has no RDMA support"),
+    pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support"),
 ]
 
 

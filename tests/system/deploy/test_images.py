@@ -29,7 +29,7 @@ def execute(runtime, images):
     runtime.images = images
 
     def run(target, *command, capabilities=()):
-        settings = {"address": runtime.add_host(target), "env": {"KVFERRY_REQUIRE_CORE": "1"}, "mounts": {}, "is_read_only": True}
+        settings = {"address": runtime.add_host(target), "env": {}, "mounts": {}, "is_read_only": True}
         container = runtime.create_container(target, target=target, uid=10001, gid=10001, capabilities=capabilities, **settings)
         result = container.execute(command)
         assert result.returncode == 0, result.stderr

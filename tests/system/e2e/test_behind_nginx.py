@@ -13,7 +13,6 @@ from kvferry.common import open_files
 from kvferry.config.admin import AdminClientOptions
 from kvferry.errors import UnauthenticatedError
 from kvferry.proto import admin_pb2 as pb
-from kvferry.router import native
 from tests.fakes import sse
 from tests.fakes.cluster import eventually
 from tests.fakes.streams import CHAT, TOOLS, encode, frame, serve_streams
@@ -92,7 +91,7 @@ async def test_each_token_reaches_the_client_before_the_next_is_generated(kind, 
                 async for part in response.content.iter_any():
                     received.extend(part)
             assert b"w7" in received, path
-        assert ('relay="native"' in await cluster.metrics()) == (config is RECIPE and native.Relay is not None)
+        assert ('relay="native"' in await cluster.metrics()) == (config is RECIPE)
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])

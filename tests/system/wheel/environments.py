@@ -27,7 +27,7 @@ class Environment:
     def __init__(self, home, python=PYTHON):
         self.home = home
         self.python = home / "venv/bin/python"
-        self.variables = {"PATH": f"{home}/venv/bin", "HOME": str(home), "KVFERRY_REQUIRE_CORE": "1", "HF_HUB_OFFLINE": "1"}
+        self.variables = {"PATH": f"{home}/venv/bin", "HOME": str(home), "HF_HUB_OFFLINE": "1"}
         subprocess.run([python, "-m", "venv", "--without-pip", home / "venv"], check=True)
 
     def install(self, *requirements):

@@ -8,21 +8,16 @@ from pathlib import Path
 import pytest
 from packaging.specifiers import SpecifierSet
 
-from tests.system.wheel.environments import PYPROJECT, ROOT, Environment, list_requirements
+from tests.system.wheel.environments import PYPROJECT, ROOT, Environment
 from tests.workers.conftest import start_sidecar  # noqa: F401
 
 pytestmark = pytest.mark.timeout(1200)
 
 
-@pytest.fixture(params=["linked", pytest.param("built", marks=pytest.mark.extended)])
-def environment(folder, request):
-    """A build takes minutes, so CI links the checkout instead, and uses the pure-Python fallback."""
-    environment = Environment(folder / f"python310-{request.param}", ROOT / ".tools/python-3.10/bin/python")
-    if request.param == "built":
-        environment.install(ROOT)
-    else:
-        environment.install(*list_requirements(()))
-        environment.variables |= {"PYTHONPATH": str(ROOT), "KVFERRY_REQUIRE_CORE": "0"}
+@pytest.fixture
+def environment(folder):
+    environment = Environment(folder / "python310", ROOT / ".tools/python-3.10/bin/python")
+    environment.install(ROOT)
     return environment
 
 

@@ -25,8 +25,6 @@ from kvferry.transfer.regions import Regions
 from kvferry.types import Verify
 from tests.transfer.layouts import AXES, byte_offsets, sides
 
-pytestmark = pytest.mark.skipif(native.Hasher is None, reason="only the native core hashes in steps")
-
 
 @contextmanager
 def open_pool(layout):

@@ -1,4 +1,4 @@
-"""Runs one endpoint in its own process: ``python -m tests.transfer.native.native_child ROLE IMPLEMENTATION PATH FDS SIZES``.
+"""Runs one endpoint in its own process: ``python -m tests.transfer.native.native_child ROLE PATH FDS SIZES``.
 
 FDS lists the local memory, the peer's memory, the socket and, for shm, the ring and its two eventfds. Window 1 covers all
 local memory. A ``target`` prints ``ready`` and then, for each input line, its pending events as JSON. An ``initiator`` writes
@@ -14,12 +14,13 @@ from typing import Any
 
 import numpy as np
 
+from kvferry.native import core
 from kvferry.native.status import EndpointEvent, Status, Verb
-from tests.transfer.native.native_rig import EPOCH, NO_TAG, implementation, mapped, words
+from tests.transfer.native.native_rig import EPOCH, NO_TAG, mapped, words
 
 
-def run(role: str, name: str, path: str, fds: list[int], sizes: list[int]) -> None:
-    endpoint: Any = implementation(name).Endpoint(0)
+def run(role: str, path: str, fds: list[int], sizes: list[int]) -> None:
+    endpoint: Any = core.Endpoint(0)
     region = endpoint.register(mapped(fds[0], sizes[0]))
     memories = [(0, fds[1], 0, 0, sizes[1], True)]
     if role == "target":
@@ -59,4 +60,4 @@ def run(role: str, name: str, path: str, fds: list[int], sizes: list[int]) -> No
 
 
 if __name__ == "__main__":
-    run(*sys.argv[1:4], *([int(n) for n in text.split(",")] for text in sys.argv[4:6]))  # type: ignore[arg-type]
+    run(*sys.argv[1:3], *([int(n) for n in text.split(",")] for text in sys.argv[3:5]))  # type: ignore[arg-type]

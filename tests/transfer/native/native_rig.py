@@ -1,9 +1,8 @@
-"""Test harness for the native API: endpoint pairs of either implementation, and raw peers that build frames themselves."""
+"""Test harness for the native API: endpoint pairs, and raw peers that build frames themselves."""
 
 from __future__ import annotations
 
 import fcntl
-import importlib
 import mmap
 import os
 import signal
@@ -15,14 +14,13 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import pytest
 import xxhash
 
+from kvferry.native import core
 from kvferry.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 from tests.support import linux
 from tests.support.random_bytes import draw_bytes
@@ -30,10 +28,6 @@ from tests.support.random_bytes import draw_bytes
 PATIENCE = 30.0
 """Timeout in seconds for anything that is expected to happen."""
 
-CORE = "core"
-FALLBACK = "fallback"
-IMPLEMENTATIONS = (FALLBACK, CORE)
-PAIRS = tuple((initiator, target) for initiator in IMPLEMENTATIONS for target in IMPLEMENTATIONS)
 PATHS = ("shm", "tcp")
 NO_TAG = bytes(16)
 EPOCH = 7
@@ -52,15 +46,6 @@ DATA = 2
 Bytes = npt.NDArray[np.uint8]
 Words = npt.NDArray[np.uint64]
 Memory = tuple[int, int, int, int, int, bool]
-
-
-def implementation(name: str) -> ModuleType:
-    """Import an implementation by name, skipping the test if the core is not built."""
-    module = "kvferry.transfer.native.fallback" if name == FALLBACK else "kvferry.native._core"
-    try:
-        return importlib.import_module(module)
-    except ImportError as missing:
-        pytest.skip(f"the native core is not built: {missing}")
 
 
 def words(*numbers: int) -> Words:
@@ -136,7 +121,6 @@ def until(condition: Callable[[], bool], what: str) -> None:
 class Side:
     """An endpoint with one region backed by a sealed memfd. With ``copy_threads=1``, slices are copied in order."""
 
-    module: ModuleType
     size: int
     copy_threads: int = 0
     endpoint: Any = field(init=False)
@@ -146,7 +130,7 @@ class Side:
     seen: list[EndpointEvent] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.endpoint = self.module.Endpoint(self.copy_threads)
+        self.endpoint = core.Endpoint(self.copy_threads)
         self.fd, self.memory = sealed_memory(self.size)
         self.region = self.endpoint.register(self.memory)
 
@@ -209,7 +193,7 @@ class Pair:
         self.served = 0
         if self.path == "shm":
             near, far = socket.socketpair()
-            self.ring = self.initiator.module.create_ring()
+            self.ring = core.create_ring()
             self.link = self.initiator.endpoint.connect_shm(near.fileno(), *self.ring, self.target.memories)
             self.near = [*self.near, near]
             self.far = [far]
@@ -341,7 +325,7 @@ class Pair:
 
 
 class RawInitiator:
-    """An initiator that sends arbitrary bytes and shares no protocol code with the implementations."""
+    """An initiator that sends arbitrary bytes and shares no protocol code with the core."""
 
     def __init__(self, path: str, target: Side, size: int = 1 << 20) -> None:
         self.path = path
@@ -353,7 +337,7 @@ class RawInitiator:
             self.served = target.endpoint.serve_tcp(0, far.fileno())
         else:
             self.sock, far = socket.socketpair()
-            self.ring_fd, self.sq_event, self.cq_event = target.module.create_ring()
+            self.ring_fd, self.sq_event, self.cq_event = core.create_ring()
             self.ring = mmap.mmap(self.ring_fd, os.fstat(self.ring_fd).st_size)
             self.sq_bytes, self.cq_entries = struct.unpack_from("<II", self.ring, 12)
             memories = [(0, self.fd, 0, 0, size, True)]
@@ -436,8 +420,8 @@ class RawInitiator:
 class Child:
     """An endpoint in a subprocess that tests can stop or kill. See ``native_child``."""
 
-    def __init__(self, role: str, implementation: str, path: str, fds: Sequence[int], sizes: Sequence[int]) -> None:
-        arguments = [role, implementation, path, ",".join(map(str, fds)), ",".join(map(str, sizes))]
+    def __init__(self, role: str, path: str, fds: Sequence[int], sizes: Sequence[int]) -> None:
+        arguments = [role, path, ",".join(map(str, fds)), ",".join(map(str, sizes))]
         self.process = subprocess.Popen(
             [sys.executable, "-m", "tests.transfer.native.native_child", *arguments],
             stdin=subprocess.PIPE,

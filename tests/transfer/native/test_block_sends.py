@@ -11,15 +11,12 @@ from kvferry.errors import CancelledByCallerError, DeadlineExceededError, PeerUn
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE
 from kvferry.layout import CROSS_LAYER, FUSED, HND, Axis
-from kvferry.transfer import native
 from kvferry.transfer.integrity import checksummer
 from kvferry.transfer.receive.windows import WindowOpener
 from kvferry.transfer.send import scheduler
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig
-
-pytestmark = pytest.mark.skipif(native.BlockRuns is None, reason="needs the native core")
 
 SIZE = LAYOUT.block_tokens
 ABORTED = CancelledByCallerError("aborted")

@@ -16,18 +16,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EventKind, Status, Verb
-from kvferry.transfer.native.fallback import target_tcp
 from tests.transfer.conftest import MakePair
 from tests.transfer.native.native_rig import (
-    CORE,
     EPOCH,
     PATIENCE,
     Child,
     Pair,
     Side,
     fill,
-    implementation,
     pages_of,
     tcp_sockets,
     until,
@@ -43,10 +41,10 @@ _WITHOUT_THREADS = """
 import ctypes
 import numpy as np
 from kvferry.native.status import Status, Verb
-from tests.transfer.native.native_rig import Pair, Side, fill, implementation, pages_of
+from tests.transfer.native.native_rig import Pair, Side, fill, pages_of
 
-core, size = implementation("core"), 32 << 20
-pair = Pair("shm", Side(core, size, copy_threads=2), Side(core, size, copy_threads=2))
+size = 32 << 20
+pair = Pair("shm", Side(size, copy_threads=2), Side(size, copy_threads=2))
 pair.connect()
 pair.target.open(1)
 fill(pair.initiator.memory, 1)
@@ -62,14 +60,7 @@ pair.close()
 """
 
 
-@pytest.fixture
-def long_reconnect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend the fallback's reconnect timeout. The core applies its own only while ``events`` is being called."""
-    monkeypatch.setattr(target_tcp, "_RECONNECT_SECONDS", PATIENCE)
-
-
 class TestCancel:
-    @pytest.mark.usefixtures("long_reconnect_timeout")
     def test_target_never_reports_a_cancelled_write_as_arrived(self, make_pair: MakePair) -> None:
         """Source bytes modified after a cancellation are never accepted, and the batch never arrives."""
         pair = make_pair(32 * MIB, serve=False, streams=1)
@@ -91,7 +82,6 @@ class TestCancel:
         if pair.path == "tcp":
             assert not (pair.target.memory[:first] == 0xBB).any()
 
-    @pytest.mark.usefixtures("long_reconnect_timeout")
     def test_reusing_the_source_buffer_of_a_cancelled_write_never_corrupts_data_reported_as_arrived(
         self, make_pair: MakePair
     ) -> None:
@@ -200,13 +190,12 @@ class TestDeadline:
 
 
 @pytest.fixture
-def sides(implementations: tuple[str, str], path: str) -> Iterator[tuple[Side, Side, list[int], list[int], list[int]]]:
+def sides(path: str) -> Iterator[tuple[Side, Side, list[int], list[int], list[int]]]:
     """Create both sides' memory and the descriptors of a connection and a ring. One end is meant for a child process."""
-    initiator, target = map(implementation, implementations)
     size = 64 * MIB
-    ends = Side(initiator, size), Side(target, size)
+    ends = Side(size), Side(size)
     pairs = [socket.socketpair()] if path == "shm" else [tcp_sockets() for _ in range(4)]
-    ring = list(initiator.create_ring()) if path == "shm" else []
+    ring = list(core.create_ring()) if path == "shm" else []
     yield *ends, [near.fileno() for near, _ in pairs], [far.fileno() for _, far in pairs], ring
     for end in ends:
         end.close()
@@ -228,10 +217,10 @@ def close_fds(fds: list[int]) -> None:
 Sides = tuple[Side, Side, list[int], list[int], list[int]]
 
 
-@pytest.mark.parametrize(("implementations", "path"), [((CORE, CORE), "shm")])
+@pytest.mark.parametrize("path", ["shm"])
 def test_write_without_a_deadline_fails_if_the_peer_dies_but_its_socket_stays_open(sides: Sides) -> None:
     initiator, target, near, far, ring = sides  # This process keeps ``far`` open, as a child of the target would.
-    child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+    child = Child("target", "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
     pair = Pair("shm", initiator, target)
     try:
         assert child.line() == "ready"
@@ -251,10 +240,10 @@ class TestPeersOfTheirOwn:
     """The peer is a separate process that is stopped or killed."""
 
     @pytest.fixture
-    def target_child(self, sides: Sides, implementations: tuple[str, str], path: str) -> Iterator[tuple[Pair, Child]]:
+    def target_child(self, sides: Sides, path: str) -> Iterator[tuple[Pair, Child]]:
         """Build a pair whose target memory is served by a child process while the local target endpoint stays idle."""
         initiator, target, near, far, ring = sides
-        child = Child("target", implementations[1], path, [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+        child = Child("target", path, [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
         close_fds(far)
         pair = Pair(path, initiator, target)
         assert child.line() == "ready"
@@ -331,12 +320,11 @@ class TestPeersOfTheirOwn:
         assert pair.submit(Verb.WRITE, [0], [0], [1]) is Status.PEER_LOST
         assert pair.link.note(b"x") == Status.PEER_LOST
 
-    @pytest.mark.parametrize("implementations", [(CORE, CORE)])
     @pytest.mark.parametrize("path", ["shm"])
     def test_no_read_succeeds_once_the_target_is_killed(self, sides: Sides) -> None:
         """This holds even if the target's socket stays open, as it does after a fork."""
         initiator, target, near, far, ring = sides
-        child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+        child = Child("target", "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
         try:
             assert child.line() == "ready"
             pair = Pair("shm", initiator, target)
@@ -347,16 +335,12 @@ class TestPeersOfTheirOwn:
         assert [pair.move(Verb.READ, [0], [0], [size]) for size in (4096, 8 * MIB)] == [Status.PEER_LOST, Status.PEER_LOST]
         pair.link.end()
 
-    def test_sender_killed_mid_write_fails_only_the_incoming_transfer_that_it_was_writing(
-        self, sides: Sides, implementations: tuple[str, str], path: str
-    ) -> None:
+    def test_sender_killed_mid_write_fails_only_the_incoming_transfer_that_it_was_writing(self, sides: Sides, path: str) -> None:
         initiator, target, near, far, ring = sides
         target.open(1)
         target.open(2)
         initiator.memory[:] = 0xAA
-        child = Child(
-            "initiator", implementations[0], path, [initiator.fd, target.fd, *near, *ring], [initiator.size, target.size]
-        )
+        child = Child("initiator", path, [initiator.fd, target.fd, *near, *ring], [initiator.size, target.size])
         close_fds(near)
         try:
             if path == "shm":
@@ -473,7 +457,6 @@ class TestStreams:
         assert (broken, pair.link.broken_streams(), pair.link.streams) == (1, 0, 2)
         assert not any(event.kind in (EventKind.ARRIVED, EventKind.LINK_ENDED) for event in pair.target.look(0.6))
 
-    @pytest.mark.usefixtures("long_reconnect_timeout")
     @pytest.mark.parametrize("verb", Verb)
     def test_batch_completes_after_the_links_only_tcp_stream_breaks_and_is_replaced(
         self, make_pair: MakePair, verb: Verb
@@ -573,6 +556,5 @@ def test_write_in_flight_changes_no_memory_after_its_write_window_has_closed(mak
 
 
 def test_transfer_succeeds_even_if_no_helper_thread_can_be_started() -> None:
-    implementation("core")
     done = subprocess.run([sys.executable, "-c", _WITHOUT_THREADS], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

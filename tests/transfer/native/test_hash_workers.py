@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import xxhash
 
+from kvferry.native import core
 from tests.transfer.transports.transport_rig import wait_until
 
-core = pytest.importorskip("kvferry.native._core")
 pytestmark = pytest.mark.skipif(not hasattr(core, "HashWorkers"), reason="the native core is not built")
 
 MEMORY = np.random.default_rng(0).integers(0, 256, 4 << 20, np.uint8)

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EndpointEvent, EventKind, Status, Verb
 from tests.support import linux
 from tests.transfer.native.native_rig import (
@@ -455,7 +456,7 @@ class TestRings:
     def test_shm_link_refuses_a_peer_memfd_that_is_not_sealed_against_truncation(self, side: Side, make_raw: MakeRaw) -> None:
         """An unsealed file is either rejected or safe to truncate."""
         near, far = socket.socketpair()
-        ring = side.module.create_ring()
+        ring = core.create_ring()
         fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         os.ftruncate(fd, SIZE)
         with near, far, pytest.raises((ValueError, OSError)):
@@ -466,7 +467,7 @@ class TestRings:
     def test_shm_link_refuses_a_file_descriptor_that_is_not_a_command_ring(self, side: Side, make_raw: MakeRaw) -> None:
         honest = make_raw()
         near, far = socket.socketpair()
-        ring, sq, cq = side.module.create_ring()
+        ring, sq, cq = core.create_ring()
         fake, memory = sealed_memory(os.fstat(ring).st_size)
         memory[:] = 0
         with near, far:
@@ -633,7 +634,7 @@ class TestTargets:
     ) -> None:
         """File regions are read with system calls, so truncation causes SOURCE_LOST instead of SIGBUS."""
         near, far = socket.socketpair()
-        ring = side.module.create_ring()
+        ring = core.create_ring()
         fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC)
         os.ftruncate(fd, SIZE)
         pair = Pair("shm", side, side)
@@ -658,7 +659,7 @@ def test_private_memory_is_read_with_process_vm_readv(side: Side, path: str) -> 
     theirs = np.random.default_rng(2).integers(0, 256, SIZE, dtype=np.uint8)
     memories = [(2, -1, os.getpid(), theirs.ctypes.data, SIZE, True)]
     near, far = socket.socketpair()
-    ring = side.module.create_ring()
+    ring = core.create_ring()
     pair = Pair("shm", side, side)
     pair.link = side.endpoint.connect_shm(near.fileno(), *ring, memories)
     side.endpoint.serve_shm(far.fileno(), *ring, memories)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EventKind, Status, Verb
 from tests.support.process_table import descriptors
 from tests.transfer.conftest import MakePair
@@ -47,7 +48,7 @@ def one_batch(pair: Pair, number: int) -> None:
 
 
 def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
-    endpoint = pytest.importorskip("kvferry.native._core").Endpoint()
+    endpoint = core.Endpoint()
     before = descriptors()
     links = [endpoint.connect_tcp() for _ in range(100)]
     for link in links:
@@ -118,10 +119,9 @@ def test_hundreds_of_links_leak_nothing(make_pair: MakePair) -> None:
 
 
 def test_closed_endpoints_leak_nothing(make_pair: MakePair) -> None:
-    pair = make_pair(connect=False)
 
     def step(number: int) -> None:
-        endpoint = pair.initiator.module.Endpoint(0)
+        endpoint = core.Endpoint(0)
         region = endpoint.register(np.zeros(1000, dtype=np.uint8))
         endpoint.open_window(1, 1, region, words(0), words(10))
         endpoint.close()

@@ -1,4 +1,4 @@
-"""Transfers modify exactly their destination, for every pairing of core and fallback over shared memory and TCP."""
+"""Transfers modify exactly their destination, over shared memory and TCP."""
 
 from __future__ import annotations
 

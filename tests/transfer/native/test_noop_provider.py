@@ -9,12 +9,12 @@ from contextlib import ExitStack, closing, nullcontext
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EventKind, Status
 from kvferry.transfer.verbs.connection import SEND_DEPTH
 from kvferry.transfer.verbs.served import SLOT_BYTES
 from tests.transfer.native.native_rig import tcp_sockets
 
-core = pytest.importorskip("kvferry.native._core")
 pytestmark = pytest.mark.skipif(not hasattr(core, "NoopPair"), reason="the core has no RDMA support")
 
 NUM_SLOTS = 512

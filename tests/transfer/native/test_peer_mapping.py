@@ -8,10 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import Status, Verb
 from kvferry.transfer.protocol.wire import RegionInfo, RegionKind
 from kvferry.transfer.regions import peer_memories
-from tests.transfer.native.native_rig import CORE, IMPLEMENTATIONS, Pair, Side, fill, implementation, sealed_memory, until
+from tests.transfer.native.native_rig import Pair, Side, fill, sealed_memory, until
 
 PAGE = 4096
 CHUNK = 2 << 20
@@ -21,8 +22,8 @@ TERABYTE = 1 << 40
 class Owner(Side):
     """A peer that shares a file of ``file_bytes``, in which only what the test writes is allocated."""
 
-    def __init__(self, module, file_bytes):
-        super().__init__(module, PAGE)
+    def __init__(self, file_bytes):
+        super().__init__(PAGE)
         self.file, self.store = sealed_memory(file_bytes)
 
     @property
@@ -43,9 +44,8 @@ class Owner(Side):
 def share():
     with ExitStack() as stack:
 
-        def create(file_bytes, name=CORE):
-            module = implementation(name)
-            pair = Pair("shm", Side(module, 2 * CHUNK, copy_threads=1), Owner(module, file_bytes))
+        def create(file_bytes):
+            pair = Pair("shm", Side(2 * CHUNK, copy_threads=1), Owner(file_bytes))
             return stack.enter_context(closing(pair))
 
         yield create
@@ -78,9 +78,8 @@ def test_chunk_is_mapped_once_it_has_been_read_often_and_may_be_read_together_wi
     assert CHUNK <= nbytes < 2 * CHUNK  # The kernel may map a few neighbouring pages too.
 
 
-@pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_reading_the_holes_of_a_sparse_terabyte_allocates_nothing(share, name):
-    pair = share(TERABYTE, name)
+def test_reading_the_holes_of_a_sparse_terabyte_allocates_nothing(share):
+    pair = share(TERABYTE)
     start = TERABYTE - 4 * CHUNK
     fill(pair.target.store[start : start + CHUNK + PAGE], 1)
     num_blocks = os.fstat(pair.target.file).st_blocks
@@ -101,7 +100,6 @@ def test_chunk_that_a_growing_store_fills_later_is_mapped_then(share):
 
 
 def test_mapped_memory_is_bounded_and_is_unmapped_with_the_link(share, request):
-    core = implementation(CORE)
     default = core.set_max_mapped_bytes(20 * CHUNK)
     request.addfinalizer(lambda: core.set_max_mapped_bytes(default))
     pair = share(24 * CHUNK)

@@ -1,4 +1,4 @@
-"""Invalid transfers are rejected, for every pairing of core and fallback over shared memory and TCP."""
+"""Invalid transfers are rejected, over shared memory and TCP."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.memory import held_bytes
@@ -229,7 +230,7 @@ class TestTarget:
 def connect_with(pair: Pair, memories: list[Any]) -> Any:
     """Open and serve a shared-memory link whose initiator sees ``memories`` as the target's regions."""
     near, far = socket.socketpair()
-    ring = pair.initiator.module.create_ring()
+    ring = core.create_ring()
     link = pair.initiator.endpoint.connect_shm(near.fileno(), *ring, memories)
     pair.target.endpoint.serve_shm(far.fileno(), *ring, pair.initiator.memories)
     near.close()
@@ -287,13 +288,13 @@ class TestWindows:
             endpoint.close_window(1)
         side.open(1)
 
-    def test_allowing_a_peer_to_write_widely_scattered_pages_uses_little_memory(self, module: Any) -> None:
+    def test_allowing_a_peer_to_write_widely_scattered_pages_uses_little_memory(self) -> None:
         """One page is partly filled, which shrinks the common granule to a single token's row."""
         size = 64 << 30
         count = 400
         sparse = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
         address = np.frombuffer(sparse, dtype=np.uint8).ctypes.data
-        endpoint = module.Endpoint(0)
+        endpoint = core.Endpoint(0)
         region = endpoint.register(np.ctypeslib.as_array((ctypes.c_uint8 * size).from_address(address)))
         offsets = np.arange(count, dtype=np.uint64) * np.uint64(size // count >> 16 << 16)
         lengths = np.full(count, 1 << 16, dtype=np.uint64)
@@ -312,8 +313,8 @@ class TestWindows:
 
 
 class TestDeregister:
-    def test_deregistering_a_region_drops_the_endpoints_reference_to_its_buffer(self, module: Any) -> None:
-        endpoint = module.Endpoint(0)
+    def test_deregistering_a_region_drops_the_endpoints_reference_to_its_buffer(self) -> None:
+        endpoint = core.Endpoint(0)
         memory = np.zeros(SIZE, dtype=np.uint8)
         gone = weakref.ref(memory)
         region = endpoint.register(memory)

@@ -9,15 +9,12 @@ import threading
 from contextlib import ExitStack, closing
 
 import numpy as np
-import pytest
 
+from kvferry.native import core
 from kvferry.native.status import Status
-from kvferry.transfer import native
 from kvferry.transfer.polling import start_polling
 from tests.transfer.hand_made import COMMAND, MAGIC
 from tests.transfer.native.native_rig import sealed, tcp_sockets, with_digest
-
-core = pytest.importorskip("kvferry.native._core")
 
 NUM_PEERS = 40
 SHARE_BYTES = 4096
@@ -96,7 +93,6 @@ def test_native_core_serves_a_healthy_link_while_other_peers_stall_in_the_middle
     assert theirs[SHARE_BYTES:].tobytes() == b"".join(peer.memory for peer in peers)
 
 
-@pytest.mark.skipif(native.Polled is None, reason="the fallback is selected")
 def test_native_core_poller_does_not_starve_a_link_while_other_endpoints_are_always_ready():
     is_done = threading.Event()
     arrived = queue.SimpleQueue()

@@ -7,15 +7,9 @@ from random import Random
 import numpy as np
 import pytest
 
+from kvferry.native import core
 from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.native.native_rig import EPOCH, NO_TAG, words
-
-core = pytest.importorskip("kvferry.native._core")
-
-
-@pytest.fixture(params=["core"])
-def implementations(request):
-    return request.param, request.param
 
 
 @pytest.mark.parametrize("unit", [3, 256], ids=["runs", "bitmap"])

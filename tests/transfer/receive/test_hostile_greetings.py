@@ -30,7 +30,7 @@ from kvferry.errors import (
 from kvferry.handoff import PagesReady
 from kvferry.native.status import Status
 from kvferry.node import Port, RefusalCount
-from kvferry.transfer import native, receiver
+from kvferry.transfer import receiver
 from kvferry.transfer.grants import GrantState, writable
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, Refuse, Welcome, encode
 from kvferry.types import Epoch, GrantId, Path, Verify
@@ -386,7 +386,6 @@ except OSError:
 """
 
 
-@pytest.mark.skipif(native.DETAIL != "native core", reason="the twin's threads are Python's")
 def test_connection_is_closed_if_no_thread_can_be_started() -> None:
     done = subprocess.run([sys.executable, "-c", NO_THREADS], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "closed\n", done.stderr

@@ -1,9 +1,7 @@
-"""The ring of announcements: in order, whole, bounded, woken, and not believed. Every implementation with every other."""
+"""The ring of announcements: in order, whole, bounded, woken, and not believed."""
 
 from __future__ import annotations
 
-import contextlib
-import importlib
 import mmap
 import os
 import signal
@@ -19,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvferry.transfer.native.fallback import doorbell as fallback
+from kvferry.transfer.native import Doorbell, create_doorbell
 from kvferry.transfer.send.doorbell import Announcement, Kind, announcements
 from tests.support import linux
 
@@ -28,29 +26,18 @@ HEAD = 64
 TAIL = 128
 
 
-def _implementations() -> dict[str, Any]:
-    found: dict[str, Any] = {"fallback": fallback}
-    with contextlib.suppress(ImportError):
-        found["core"] = importlib.import_module("kvferry.native._core")
-    return found
-
-
-IMPLEMENTATIONS = _implementations()
-PAIRS = [(one, other) for one in IMPLEMENTATIONS for other in IMPLEMENTATIONS]
-
 Make = Callable[[int], tuple[Any, Any, int]]
 
 
-@pytest.fixture(params=PAIRS, ids="-".join)
-def make(request: pytest.FixtureRequest) -> Iterator[Make]:
+@pytest.fixture
+def make() -> Iterator[Make]:
     """Makes (ringing end, draining end, descriptor of the memory) of a new ring."""
-    ringing, draining = (IMPLEMENTATIONS[name] for name in request.param)
     opened: list[int] = []
 
     def new(capacity: int) -> tuple[Any, Any, int]:
-        fds = draining.create_doorbell(capacity)
+        fds = create_doorbell(capacity)
         opened.extend(fds)
-        return ringing.Doorbell(*fds), draining.Doorbell(*fds), fds[0]
+        return Doorbell(*fds), Doorbell(*fds), fds[0]
 
     yield new
     for fd in opened:
@@ -78,14 +65,13 @@ def test_report_of_ready_kv_pages_passes_through_the_ring_buffer_unchanged(make:
     assert draining.drain(0) == b""
 
 
-@pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_waking_the_consumer_does_not_hang_if_the_producer_has_filled_the_eventfd_and_made_it_blocking(name: str) -> None:
+def test_waking_the_consumer_does_not_hang_if_the_producer_has_filled_the_eventfd_and_made_it_blocking() -> None:
     """By making its event one that is waited for, and filling it."""
     code = (
-        "import importlib, os, sys\n"
-        f"module = importlib.import_module({IMPLEMENTATIONS[name].__name__!r})\n"
-        "ring, event = module.create_doorbell(8)\n"
-        "bell = module.Doorbell(ring, event)\n"
+        "import os\n"
+        "from kvferry.transfer.native import Doorbell, create_doorbell\n"
+        "ring, event = create_doorbell(8)\n"
+        "bell = Doorbell(ring, event)\n"
         "os.set_blocking(event, True)\n"
         "os.eventfd_write(event, 2**64 - 2)\n"
         "bell.wake()\n"
@@ -96,14 +82,10 @@ def test_waking_the_consumer_does_not_hang_if_the_producer_has_filled_the_eventf
 
 @settings(deadline=None, max_examples=50)
 @given(steps=st.lists(st.one_of(st.integers(0, 20), st.none()), max_size=40), capacity=st.sampled_from([1, 2, 8]))
-@pytest.mark.parametrize("pair", PAIRS, ids="-".join)
-def test_doorbell_is_a_bounded_queue_for_any_order_of_calls(
-    pair: tuple[str, str], steps: list[int | None], capacity: int
-) -> None:
-    ringing_module, draining_module = (IMPLEMENTATIONS[name] for name in pair)
-    fds = draining_module.create_doorbell(capacity)
-    ringing = ringing_module.Doorbell(*fds)
-    draining = draining_module.Doorbell(*fds)
+def test_doorbell_is_a_bounded_queue_for_any_order_of_calls(steps: list[int | None], capacity: int) -> None:
+    fds = create_doorbell(capacity)
+    ringing = Doorbell(*fds)
+    draining = Doorbell(*fds)
     for fd in fds:
         os.close(fd)  # the ends have their own
     model: list[int] = []
@@ -183,25 +165,23 @@ def test_consumer_ignores_a_ring_tail_that_was_overwritten_in_shared_memory(make
     assert pushes(draining.drain(0)) == [2]
 
 
-@pytest.mark.parametrize("name", IMPLEMENTATIONS)
-def test_doorbell_refuses_ring_memory_that_is_unsealed_or_has_an_invalid_header(name: str) -> None:
-    module = IMPLEMENTATIONS[name]
-    ring_fd, event_fd = module.create_doorbell(8)
+def test_doorbell_refuses_ring_memory_that_is_unsealed_or_has_an_invalid_header() -> None:
+    ring_fd, event_fd = create_doorbell(8)
     plain = linux.memfd_create("plain", linux.MFD_ALLOW_SEALING)
     os.pwrite(plain, os.pread(ring_fd, 1 << 20, 0), 0)
     for wrong in (plain, event_fd):
         with pytest.raises(ValueError, match="sealed"):
-            module.Doorbell(wrong, event_fd)
+            Doorbell(wrong, event_fd)
     for offset, value in ((0, 1), (8, 2), (12, 16), (12, 7), (12, 0)):
-        other = module.create_doorbell(8)
+        other = create_doorbell(8)
         os.pwrite(other[0], value.to_bytes(4, "little"), offset)
         with pytest.raises(ValueError, match="no ring"):
-            module.Doorbell(*other)
+            Doorbell(*other)
         for fd in other:
             os.close(fd)
     for capacity in (0, 3, 1 << 25):
         with pytest.raises(ValueError, match="power of two"):
-            module.create_doorbell(capacity)
+            create_doorbell(capacity)
     for fd in (ring_fd, event_fd, plain):
         os.close(fd)
 

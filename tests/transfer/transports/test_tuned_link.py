@@ -8,14 +8,9 @@ import sys
 from collections import Counter
 from types import SimpleNamespace
 
-import pytest
-
 from kvferry.common import open_files
-from kvferry.transfer import native
 from kvferry.transfer.receive import inbound
 from tests.transfer.transports.paced_rig import PacedLink
-
-pytestmark = pytest.mark.skipif(native.TcpControls is None, reason="needs the native core")
 
 SIOCOUTQNSD = 0x894B
 FLOW_RATE = 40e6

@@ -101,7 +101,6 @@ def check_handoff(shell, tmp_path):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     prompt = make_prompts("installed")[0]
     [expected] = expected_tokens(model, [prompt])
-    shell["env"]["KVFERRY_REQUIRE_CORE"] = "1"
     with Site(tmp_path) as site:
         router = site.add_host("head")
         prefill = site.add_host("prefill")

@@ -8,7 +8,6 @@ from typing import assert_never
 
 from kvferry.bench.transfer.config import BenchPeer
 from kvferry.bench.transfer.contenders.base import Initiator, Setup, Target
-from kvferry.transfer.native import Endpoint
 from kvferry.types import Path
 
 __all__ = ["Impl", "count_data_threads", "make_initiator", "make_target", "peer_impl"]
@@ -69,8 +68,6 @@ def peer_impl(peer: BenchPeer) -> Impl:
 def count_data_threads(impl: Impl, path: Path, threads: int, streams: int | None) -> int:
     """Return how many threads per process move data or busy-poll for it, given ``--threads`` and ``--streams``."""
     match impl:
-        case Impl.KVFERRY if not Endpoint.__module__.endswith("._core"):  # The pure-Python fallback has one I/O thread.
-            return 1
         case Impl.KVFERRY | Impl.LIMIT if path is Path.TCP:
             return streams or 1
         case Impl.KVFERRY if path is Path.SHM:

@@ -34,7 +34,7 @@ from kvferry.router.fleet.cached_runs import remember_salt
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.payloads.raw import retain
-from kvferry.router.request.tokens import HAS_CORE, Tokens, hash_keys
+from kvferry.router.request.tokens import Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
 from kvferry.router.shared.erased import ErasedTenants
@@ -154,7 +154,7 @@ class PrefixFinder:
         A prompt is tokenized only if placement has a choice, or if the request ``is_queued`` and could prefetch.
         ``path`` is its API, by default chat or completions. Of a prompt with media, only the turns before those are tokenized.
         """
-        opening = await offload(demand.prompt_bytes, cut_opening, body) if demand.num_media and HAS_CORE else None
+        opening = await offload(demand.prompt_bytes, cut_opening, body) if demand.num_media else None
         if opening is None:
             return await self._search_text(demand, body, headers, is_queued=is_queued, path=path)
         found = await self._search_text(replace(demand, hit_ratios={}), opening, headers, is_queued=is_queued, path=path)

@@ -76,7 +76,7 @@ def hash_messages(scope: Hashable, prompt: Prompt) -> list[tuple[int, float]]:
 
 
 def cut_opening(body: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the conversation's last request without media, or None if it had none. Needs the native core."""
+    """Return the conversation's last request without media, or None if it had none."""
     name = next(filter(body.get, MESSAGE_FIELDS), "")
     messages = body.get(name)
     text = messages.text if type(messages) is Raw else write(messages)

@@ -88,7 +88,7 @@ def hash_scope(path: str, body: Mapping[str, Any], engine: str = VLLM) -> bytes:
 
 
 def shorten_preamble(body: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a request without most of what precedes its conversation, for rendering an excerpt of that. Needs the core.
+    """Return a request without most of what precedes its conversation, for rendering an excerpt of that.
 
     The last tool stays, because some templates render messages differently if there are tools.
     """

@@ -15,7 +15,6 @@ from kvferry.router.backends.proxy.prefixes.prompt_fields import drop_billing_he
 from kvferry.router.backends.proxy.stated_work import count_media
 from kvferry.router.misses.prompts import split
 from kvferry.router.payloads.bodies import MEDIA_BYTES, measure_prompt, serialize_prompt
-from kvferry.router.request.tokens import HAS_CORE
 from kvferry.router.scheduling.history import hash_prefixes
 
 
@@ -54,12 +53,11 @@ def derive_keys(model: str, body: Mapping[str, Any], encoded: Mapping[str, msgsp
     prefixes = [(key, ratio) for (key, _), ratio in zip(prefixes, ratios, strict=True)]
     if conversation:
         conversation = conversation._replace(earlier_ratio=earlier_ratio)
-    if HAS_CORE:
-        messages = hash_messages(scope, split(body, encoded, 0, drops_billing))
-        ratios = [ratio for _, ratio in messages]
-        if links:  # The end of a message is only roughly a position in the text, and may precede the end of its last link.
-            link_starts = weigh_ratios([each.start() / len(text) for each in links], text, num_bytes)
-            ratios = add_links(ratios, link_starts, num_bytes)
-        prefixes += [(key, ratio) for (key, _), ratio in zip(messages, ratios, strict=True)]
+    messages = hash_messages(scope, split(body, encoded, 0, drops_billing))
+    ratios = [ratio for _, ratio in messages]
+    if links:  # The end of a message is only roughly a position in the text, and may precede the end of its last link.
+        link_starts = weigh_ratios([each.start() / len(text) for each in links], text, num_bytes)
+        ratios = add_links(ratios, link_starts, num_bytes)
+    prefixes += [(key, ratio) for (key, _), ratio in zip(messages, ratios, strict=True)]
     size = num_tokens, num_bytes + MEDIA_BYTES * len(links)
     return RoutingKeys(sorted(prefixes, key=itemgetter(1)), conversation, size, find_media_ids(model, body))

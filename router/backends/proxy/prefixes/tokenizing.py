@@ -18,7 +18,7 @@ from kvferry.router.fleet.instances import VLLM
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.bodies import splice, write
 from kvferry.router.payloads.raw import Raw, outline
-from kvferry.router.request.tokens import HAS_CORE, Tokens, parse_tokens, to_tokens
+from kvferry.router.request.tokens import Tokens, parse_tokens, to_tokens
 
 __all__ = ["NotTokenizedError", "Tokenizer"]
 
@@ -84,7 +84,7 @@ class Tokenizer:
         self._num_lookups[client] += 1
         try:
             async with running_timeout(seconds + min(size * _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS)):
-                if HAS_CORE and size >= _MIN_KNOWN_BYTES and not is_truncated:
+                if size >= _MIN_KNOWN_BYTES and not is_truncated:
                     return await self._tokenize_long(renderer, body, size)
                 return await _render_whole(renderer, body)
         except TimeoutError:

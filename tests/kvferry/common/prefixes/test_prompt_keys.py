@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry import native
 from kvferry.common.prefixes import prompt_keys
 from kvferry.common.prefixes.prompt_keys import hash_prompt, pack_tokens
 from kvferry.keys import Fingerprint, block_keys
@@ -36,7 +35,6 @@ def test_tokens_pack_to_the_same_bytes_from_any_container_type(tokens):
     assert pack_tokens(tokens).tobytes() == b"\7\0\0\0\1\0\0\0"
 
 
-@pytest.mark.skipif(native.hashing is None, reason="the pure-Python fallback remembers no keys")
 def test_next_conversation_turn_rehashes_fewer_than_1024_of_the_earlier_tokens():
     hash_prompt("turns", MODEL, 16, range(100_000))
     with mock.patch.object(prompt_keys, "_hash_blocks", wraps=prompt_keys._hash_blocks) as hashed:

@@ -18,13 +18,11 @@ from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api
-from kvferry.transfer import native
 from tests.kvstore.daemon.conftest import WORKER
 from tests.kvstore.pool.prompts import make_keys
 from tests.workers.conftest import wait_until
 
 TINY = replace(WORKER, layout=Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4))
-pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
 NUM_BLOCKS = 1 << 14
 SYSTEM_PROMPT = make_keys("system", 1)
 

@@ -8,14 +8,11 @@ from kvferry.config import PathPolicy
 from kvferry.errors import ProtocolError
 from kvferry.kvstore.daemon.handoff.plane import PoolPlane
 from kvferry.kvstore.daemon.pools.holds import Holds
-from kvferry.transfer import native
 from kvferry.transfer.transports.native_link import NativeLink
 from kvferry.types import Path
 from kvferry.workers.vllm.metadata import Load
 from tests.kvstore.daemon.cluster import BLOCKS, cluster_in, hand_off, offer
 from tests.support.daemons import eventually
-
-pytestmark = pytest.mark.skipif(native.expect_window is None, reason="the fallback opens grants first")
 
 
 @pytest.fixture(params=[Path.SHM, Path.TCP])

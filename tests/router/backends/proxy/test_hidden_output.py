@@ -14,7 +14,6 @@ from aiohttp import web
 
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, RECORD_KEY, SILENT_HEAD, Feature, Record
 from kvferry.config import Engine
-from kvferry.router import native
 from tests.fakes import https
 from tests.fakes.agent_turns import CHAT, PATHS, build_turn
 from tests.fakes.cluster import eventually, serving
@@ -110,7 +109,7 @@ async def test_silent_events_postpone_the_timeout_and_keep_alives_do_not(kind):
             await wait_until_postponed(runs)
 
 
-@pytest.mark.skipif(native.Relay is None or https.IS_ON, reason="needs the native relay")
+@pytest.mark.skipif(https.IS_ON, reason="needs the native relay")
 async def test_native_relay_reports_silent_events(kind):
     async with paused_streams(kind, [CHAT]) as (engine, [run], _):
         engine.filler = SILENT

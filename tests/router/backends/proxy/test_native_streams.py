@@ -1,6 +1,6 @@
 """A stream that a native thread has borrowed flows without the event loop, and ends as it would on the Python relay.
 
-Over HTTPS and without the native core, the same tests run on the Python relay.
+Over HTTPS, the same tests run on the Python relay.
 """
 
 import asyncio
@@ -13,7 +13,6 @@ import weakref
 import pytest
 from aiohttp import web
 
-from kvferry.router import native
 from kvferry.router.backends.proxy.native import NATIVE_RELAY
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
@@ -37,7 +36,7 @@ class Stream:
         self.engine = engine
         self.cluster = cluster
         self.received = []
-        self.is_native = native.Relay is not None and not https.IS_ON
+        self.is_native = not https.IS_ON
         port = cluster.http.base_url.port
         context = https.create_client_context()
         kind, options = (http.client.HTTPSConnection, {"context": context}) if context else (http.client.HTTPConnection, {})
@@ -144,7 +143,7 @@ async def test_tokens_flow_while_the_loop_is_blocked_and_the_connection_is_reuse
         assert stream.client.sock is connection
         metrics = await stream.cluster.metrics()
         assert f'kvferry_tokens_total{{kind="completion"}} {2 * (len(stream.engine.order) - 2)}.0' in metrics
-        reason = "" if stream.is_native else "tls" if native.Relay else "core"
+        reason = "" if stream.is_native else "tls"
         labels = f'reason="{reason}",relay="{"python" if reason else "native"}"'
         assert f"kvferry_relayed_streams_total{{{labels}}} 2.0" in metrics
 

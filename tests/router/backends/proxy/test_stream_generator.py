@@ -8,7 +8,6 @@ from random import Random
 
 import pytest
 
-from kvferry.router import native
 from tests.fakes import https, sse
 from tests.fakes.failover import merge
 from tests.fakes.streams import CHAT, DONE, TOOLS, frame, serve_streams
@@ -84,8 +83,8 @@ def check(scenario, received, *, fails_over):
 )
 async def test_sse_relays_agree_with_a_standard_parser(relay, route, run_seed, monkeypatch):
     if relay == "python":
-        monkeypatch.setattr(native, "Relay", None)
-    elif native.Relay is None or https.IS_ON:
+        monkeypatch.setattr("kvferry.router.backends.proxy.native.NativeStream.lend", lambda *_: False)
+    elif https.IS_ON:
         pytest.skip("these streams take the Python relay")
     (kind, path, body) = ROUTES[route]
     num_native = 0

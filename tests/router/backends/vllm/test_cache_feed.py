@@ -71,10 +71,8 @@ def test_block_is_listed_until_its_last_copy_is_removed():
         assert len(msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored) == num_left
 
 
-def test_block_hashes_match_golden_values_with_and_without_the_native_core(monkeypatch):
+def test_block_hashes_match_golden_values():
     arguments = ("salt",), [0, 1, 2**32 - 1, 3, 4], 2
-    assert hash_blocks(*arguments) == GOLDEN
-    monkeypatch.setattr("kvferry.common.prefixes.prefix_hashes._HAS_CORE", False)
     assert hash_blocks(*arguments) == GOLDEN
 
 
