@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from itertools import count
@@ -13,7 +12,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.hold_steps import HoldState
 from kvferry.types import BlockId, BlockState, OwnerId, Pin
 
-__all__ = ["Block", "Hold", "check", "check_invariant"]
+__all__ = ["Block", "Hold", "check_invariant"]
 
 
 @dataclass(slots=True, eq=False)
@@ -33,7 +32,6 @@ class Block:
         stored_at: Time at which the block was published in the prefix cache.
         used_at: Time at which its last holder released the block.
         retained_until: Time until which the block is protected from eviction, or 0.
-        may_be_sampled: False once the key is known not to be among those sampled to predict hit ratios at other pool sizes.
         acquired_at: When the block was last taken out of the eviction queues, for example by a request, or 0 if it never was. The
             adaptive eviction policy sets it from its own clock.
     """
@@ -54,25 +52,12 @@ class Block:
     used_at: float = 0.0
     hits: int = 0
     retained_until: float = 0.0
-    may_be_sampled: bool = True
     acquired_at: float = 0.0
 
     @staticmethod
     def read_column(blocks: Sequence[Block], field: str) -> list[Any]:
         """Return the value of ``field`` for each of ``blocks``. The native core's subclass reads them faster."""
         return list(map(attrgetter(field), blocks))
-
-    def derive_state(self) -> BlockState:
-        """Compute the block's state from the references to it.
-
-        It is FREE without references, and OWNED if its writer has the only one. It is QUARANTINED if it is kept only because a
-        transfer may still access it. Otherwise it is LEASED, which means held for reading.
-        """
-        if not self.holders:
-            return BlockState.FREE
-        if self.holders == self.quarantined:
-            return BlockState.QUARANTINED
-        return BlockState.OWNED if self.holders == 1 and self.writer is not None else BlockState.LEASED
 
     def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
         """Return whether the block may be evicted to make room for a replica of another node's popular prefix.
@@ -136,46 +121,6 @@ class Hold:
         return self.keys[place - 1] if place else self.after
 
 
-def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[BlockState], plain: Sequence[BlockId]) -> None:
-    """Raise AssertionError unless a pool's bookkeeping agrees with ``holds``, the blocks that each request or transfer uses.
-
-    ``blocks`` has each block's metadata, ``counts`` the number of blocks in each state, and ``plain`` the IDs of the empty
-    blocks.
-
-    Simulations call this after every store operation. For speed, it compares whole lists and locates a mismatch only on failure.
-    """
-    held = [0] * len(blocks)
-    quarantined = [0] * len(blocks)
-    written = [False] * len(blocks)
-    for owner, hold in holds.items():
-        check_hold(owner, hold)
-        is_quarantined = hold.state is HoldState.QUARANTINE
-        for block in hold.blocks:
-            held[block] += 1
-            quarantined[block] += is_quarantined
-        for block in hold.blocks[hold.shared :]:
-            written[block] = True
-        writes = [blocks[block].writer == owner for block in hold.blocks]
-        if any(writes[: hold.shared]) or not all(writes[hold.shared :]):
-            raise AssertionError(f"{owner} must be the writer of exactly its unshared blocks")
-    states = [entry.state for entry in blocks]
-    joint = {block for hold in holds.values() if hold.is_joint for block in hold.blocks}
-    if (
-        [entry.id for entry in blocks] != list(range(len(blocks)))
-        or [entry.holders for entry in blocks] != held
-        or [entry.quarantined for entry in blocks] != quarantined
-        or [entry.writer is not None for entry in blocks] != written
-        or [entry.derive_state() for entry in blocks] != states
-        or [
-            entry for entry in blocks if entry.holders > max(1, entry.quarantined) and entry.key is None and entry.id not in joint
-        ]
-    ):
-        raise AssertionError(_describe_mismatch(blocks, holds))
-    empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]
-    check_invariant(sorted(plain) == empty, "the free list must contain each empty block once")
-    check_invariant(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
-
-
 def check_hold(owner: OwnerId, hold: Hold) -> None:
     """Raise AssertionError if ``hold``, the list of blocks that one request or transfer is using, is inconsistent.
 
@@ -185,21 +130,6 @@ def check_hold(owner: OwnerId, hold: Hold) -> None:
     places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
     if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
         raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
-
-
-def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
-    """Return an error message for the first block whose reference counts or state disagree with ``holds``.
-
-    ``holds`` lists the blocks that each user of the pool, such as a request, references.
-    """
-    for index, entry in enumerate(blocks):
-        owners = [owner for owner, hold in holds.items() if index in hold.blocks]
-        quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)
-        valid = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
-        valid = valid and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)
-        if not valid or entry.state is not entry.derive_state():
-            return f"block {index} is held by {owners}, but its record is {entry}"
-    return "an unshared block of a hold has no writer"
 
 
 def check_invariant(condition: bool, what: str) -> None:

@@ -1,22 +1,18 @@
 # Type stubs for kvferry/native/bindings/pool.cpp, values.cpp and directory.cpp. The headers in kvferry/native/pool document the
-# operations. States, pins and removals are passed as indexes into the tuples of kvstore/pool/native/views.py.
+# operations. States, pins and removals are passed as indexes into the tuples of kvstore/pool/views.py.
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.directory import entry_table
 from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.order.changes import ChangeLog
-from kvferry.kvstore.pool import key_map
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.pool.values import CommitDelete, FoundValues
 from kvferry.types import BlockId, OwnerId
-
-IS_AVAILABLE: bool
 
 _Blocks: TypeAlias = Iterable[BlockId]
 _Keys: TypeAlias = Iterable[BlockKey]
@@ -50,11 +46,41 @@ def scatter_values(
     /,
 ) -> None: ...
 
-class EntryTable(entry_table.EntryTable):
+# Maps each block key to a set of tags, in about 10 bytes for each pair. See directory/entry_table.py.
+class EntryTable:
     def __init__(self, num_buckets: int, /) -> None: ...
+    # Give `tag` to each key, and return the keys that did not have it.
+    def add(self, keys: Sequence[BlockKey], tag: int) -> list[BlockKey]: ...
+    # Take `tag` from each key, and return the keys that had it.
+    def remove(self, keys: Sequence[BlockKey], tag: int) -> list[BlockKey]: ...
+    # Return each key's tags. Equal sets are the same object.
+    def find(self, keys: Sequence[BlockKey]) -> list[frozenset[int]]: ...
+    # Return whether any of `keys` has a tag other than `tag`.
+    def has_other_tag(self, keys: Sequence[BlockKey], tag: int | None) -> bool: ...
+    # Remove `tags` from the next `max_entries` or so, and return how often each was found. Calls cycle through all.
+    def sweep(self, tags: Sequence[int], max_entries: int) -> dict[int, int]: ...
+    # Return each tag's number of entries. Raises AssertionError if a bucket is not sorted. O(entries).
+    def count_by_tag(self) -> dict[int, int]: ...
 
-class KeyMap(key_map.KeyMap):
+# Maps keys to bytes, oldest first. See pool/key_map.py.
+class KeyMap:
     def __init__(self, value_bytes: int, /) -> None: ...
+    def __len__(self) -> int: ...
+    def __contains__(self, key: BlockKey) -> bool: ...
+    # Iterate over a copy of all keys.
+    def __iter__(self) -> Iterator[BlockKey]: ...
+    def get(self, key: BlockKey) -> bytes | None: ...
+    # Set a key's value. A new key becomes the newest entry, and an existing one keeps its place in the insertion order.
+    def put(self, key: BlockKey, value: bytes = b"") -> None: ...
+    # Set each of `keys` to its value and make it the newest entry. Surplus keys or values are ignored.
+    def append_all(self, keys: Sequence[BlockKey], values: Sequence[bytes]) -> None: ...
+    # Remove a key and return its value, or None if it is missing.
+    def pop(self, key: BlockKey) -> bytes | None: ...
+    def list_oldest(self, max_keys: int) -> list[BlockKey]: ...
+    # Return the last keys, newest first.
+    def list_newest(self, max_keys: int) -> list[BlockKey]: ...
+    # Remove the oldest keys until at most `max_keys` are left.
+    def trim(self, max_keys: int) -> None: ...
 
 class Match:
     def __len__(self) -> int: ...

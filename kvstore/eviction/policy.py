@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.holds import Block
 from kvferry.kvstore.native_pool import Table
 
 __all__ = ["Policy"]
-
-GetChildren = Callable[[BlockKey], Collection[Block]]
 
 
 class Policy(ABC):
@@ -23,8 +20,7 @@ class Policy(ABC):
     A block must never be evicted before its descendants. Using a block also uses its ancestors, so the pool guarantees that
     ancestors have at least the block's hit count (``uses``) and become evictable after it.
 
-    The built-in policies hand their queues to the native core (:meth:`delegate`). For a custom policy, even a subclass of a
-    built-in one, the pool keeps a Python object per block.
+    The queues are in the native core (:meth:`delegate`), so a pool accepts only the policies of :func:`policy_of`.
 
     Attributes:
         class_shape: For a policy that learns, the number of values of each feature by which it classifies blocks.
@@ -33,33 +29,15 @@ class Policy(ABC):
     class_shape: tuple[int, ...] = ()
     _table: Table | None = None
 
-    @abstractmethod
-    def add(self, blocks: Iterable[Block], now: float) -> None:
-        """Make released blocks evictable. ``blocks`` lists children before parents."""
-
-    @abstractmethod
-    def remove(self, blocks: Iterable[Block]) -> None:
-        """Stop tracking blocks that were acquired, pinned or explicitly evicted.
-
-        Call this before their hit counts (``uses``) change, because a policy may use those to find their queue.
-        """
-
-    @abstractmethod
-    def evict(self, count: int) -> list[Block]:
-        """Remove and return the next ``count`` blocks in eviction order, or all blocks if there are fewer."""
-
-    @abstractmethod
     def __len__(self) -> int:
         """Return the number of evictable blocks."""
+        return self._table.num_evictable if self._table else 0
 
     def resize(self, num_blocks: int) -> None:  # noqa: B027 - optional
         """Receive the number of usable blocks, at the pool's start and whenever more of its blocks have got memory."""
 
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
         """Receive the current time, which the pool reports before it removes or evicts blocks."""
-
-    def follow_store(self, keys: Sequence[BlockKey], get_children: GetChildren) -> None:  # noqa: B027 - optional
-        """Receive the keys that were just stored. A key that had been removed can have children that outlived it."""
 
     def spare_latest(self, num_blocks: int) -> None:  # noqa: B027 - optional
         """Ask the policy to keep each new block until ``num_blocks`` others have been evicted, so that a lower tier can copy it.
@@ -93,14 +71,6 @@ class Policy(ABC):
         """
         return 0
 
-    def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        """Return the blocks' classes and times of last use, from which :meth:`estimate_values` computes eviction scores.
-
-        A class groups blocks with similar past use. This default implementation puts all blocks in class 0, and returns sequence
-        numbers in place of times.
-        """
-        return [0] * len(blocks), [block.let_go for block in blocks]
-
     def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return a positive eviction score for each block, given its reuse class and time of last use.
 
@@ -109,22 +79,9 @@ class Policy(ABC):
         """
         return times + 1
 
-    def expire(self, now: float) -> list[Block]:
-        """Remove and return the blocks that have expired, regardless of memory pressure."""
-        return []
-
-    def next_expiry(self) -> float | None:
-        """Return the next time at which a block expires, or None."""
-        return None
-
-    # Custom policies can ignore the following methods. The built-in ones use them to keep their queues in kvferry's C++
-    # extension.
-
+    @abstractmethod
     def delegate(self, table: Table) -> None:
-        """Hand this policy's eviction queues over to ``table``, the C++ extension's table of blocks, which must be empty.
-
-        The table then tracks the evictable blocks itself, and the pool no longer passes them to this object.
-        """
+        """Select this policy's eviction order in ``table``, the native core's table of blocks, which must be empty."""
         self._table = table
 
     def follow_release(self, now: float) -> None:  # noqa: B027 - optional

@@ -228,9 +228,7 @@ class ChangeLog:
 
 def find_latest(logs: Sequence[ChangeLog], heads: Sequence[BlockKey]) -> list[int]:
     """Return the stamp of each value's latest change in any of ``logs``, or 0."""
-    if native_pool.IS_AVAILABLE:
-        return native_pool.find_changes(heads, logs)
-    return [max((log.find(head) for log in logs), default=0) for head in heads]
+    return native_pool.find_changes(heads, logs)
 
 
 def parse_rows(data: bytes) -> Rows:

@@ -3,9 +3,8 @@
 An *owner*, such as a request, *holds* blocks. To *seal* a block is to publish it under its key, after which it is *stored*. A
 stored block without a holder is *cached*, and may be evicted. Read ``allocator.py`` first.
 
-``allocator`` has :class:`BlockPool`, which tracks holds and their ``deadlines``. The state of the blocks is in a ``table``,
-usually the ``native`` one. ``object_table`` is its pure-Python counterpart, built from ``free_runs``, ``quotas`` and ``cache``.
-That keeps its blocks in a ``tree``, which ``chains`` walks and ``prefixes`` searches, and the retained ones in ``retention``.
+``allocator`` has :class:`BlockPool`, which tracks holds and their ``deadlines``. The state of the blocks is in the native
+core's ``table``, which ``views``, ``tree`` and ``quotas`` present. ``chains`` walks that tree.
 
 ``journal`` logs a pool's ``changes``, and ``idle`` finds its cold blocks. ``pin_file`` is the format in which pins outlive the
 sidecar. ``key_map`` is for other state that grows with a pool.

@@ -28,7 +28,6 @@ from kvferry.common.protocol.block_tables import to_mask
 from kvferry.control import Acquired
 from kvferry.errors import InternalError, OutOfBlocksError, ProtocolError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.eviction.s3fifo import S3Fifo
 from kvferry.kvstore.hold_steps import HoldEvent, HoldState, follow
@@ -37,8 +36,6 @@ from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.kvstore.pool.changes import read_changes, take_snapshot
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.journal import Changes, Removal
-from kvferry.kvstore.pool.native.table import NativeTable
-from kvferry.kvstore.pool.object_table import ObjectTable
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.table import BlockTable
 from kvferry.kvstore.pool.tree import SCAN_BLOCKS, Tree
@@ -93,10 +90,8 @@ class BlockPool:
         self._spare = 0
         self._num_held_back: int | None = None  # The largest argument of spare_for_copies().
         self.policy = S3Fifo(blocks) if policy is None else policy
-        # Use the native core only for the built-in policies themselves. It would bypass whatever a subclass overrides.
-        is_native = native_pool.IS_AVAILABLE and "delegate" in vars(type(self.policy))
-        self._table: BlockTable = NativeTable(blocks, self.policy, self._holds) if is_native else ObjectTable(blocks, self.policy)
-        self._table.set_quotas(Quotas(quotas))
+        self._table = BlockTable(blocks, self.policy, self._holds)
+        self._table.set_quotas(quotas)
         self.predictor = self._table.predictor
         self._deadlines: Deadlines[OwnerId] = Deadlines()
         # The latest time that a caller has passed in. Methods without a time argument, such as release(), use it as the current
@@ -156,11 +151,6 @@ class BlockPool:
         """The usage and limit of each namespace."""
         self._record_claims()
         return self._table.quotas
-
-    @quotas.setter
-    def quotas(self, quotas: Quotas) -> None:
-        self._record_claims()
-        self._table.set_quotas(quotas)
 
     @property
     def pinned(self) -> Collection[BlockKey]:
@@ -366,7 +356,7 @@ class BlockPool:
     def answer_lookup(self, query: LookupQuery, now: float) -> LookupAnswer | None:
         """Answer a lookup of values in one step, and count a hit on the whole ones and retain them, as a read would.
 
-        Do nothing and return None if a value may be stale, if the lookup needs a restore, or if the native core is not in use.
+        Do nothing and return None if a value may be stale, or if the lookup needs a restore.
         """
         if now - self._now > _MAX_LOOKUP_LAG_SECONDS:
             self.pass_time(now)
@@ -375,8 +365,8 @@ class BlockPool:
     def evict_values(self, message: bytes, commit: CommitDelete) -> bool:
         """Evict the values of an encoded DeleteValuesRequest, after calling ``commit``.
 
-        Do nothing and return False if one is in use or has a hard pin, if the request's ``if_stored`` is not met, if the message
-        is invalid, or without the native core.
+        Do nothing and return False if one is in use or has a hard pin, if the request's ``if_stored`` is not met, or if the
+        message is invalid.
         """
         return self._table.evict_values(message, commit)
 

@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
 
-__all__ = ["find_with_ancestors", "find_with_descendants", "prompt", "stored_prefix", "walk_evictable"]
+__all__ = ["find_with_ancestors", "prompt", "stored_prefix", "walk_evictable"]
 
 
 class _Link(Protocol):
@@ -55,16 +55,6 @@ def find_with_ancestors(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], 
             found.update(reversed(chain))
         else:
             broken.update(key for key, _ in chain)
-    return found
-
-
-def find_with_descendants(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
-    """Return the stored blocks among ``keys`` and their descendants, parents before children. O(stored blocks)."""
-    wanted = set(keys)
-    found: dict[BlockKey, Block] = {}
-    for key, block in find_with_ancestors(stored, stored).items():
-        if key in wanted or block.parent in found:
-            found[key] = block
     return found
 
 

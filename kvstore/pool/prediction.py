@@ -10,14 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from operator import attrgetter
 from zlib import crc32
 
 import numpy as np
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import Policy
-from kvferry.kvstore.holds import Block
 from kvferry.node import PredictedHitRatio
 
 __all__ = ["SIZE_FACTORS", "HitPredictor"]
@@ -37,7 +35,6 @@ _TIE_BREAK = 1e-13
 # The simulations follow the pool in batches of this many events. One event alone would take several times as long, because its
 # code is no longer in the CPU's caches, and it would delay a small read by a tenth.
 _MAX_PENDING_EVENTS = 16
-_get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
 
 class HitPredictor:
@@ -83,15 +80,6 @@ class HitPredictor:
         self._num_found_by_level *= self._rate / earlier_rate
         self._forget([key for key in self._row_of if crc32(key) > self.max_hash])
 
-    def add(self, blocks: Sequence[Block], num_protected: int) -> None:
-        """Add newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
-
-        ``num_protected`` is the number of other blocks in the real pool that a pin or a retention period protects from eviction.
-        """
-        if sampled := self._select_blocks(blocks):
-            classes, times = self._policy.describe(sampled)
-            self.add_sampled(list(zip(map(_get_key, sampled), classes, times, strict=True)), num_protected)
-
     def add_sampled(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
         """Add a sample of the newly evictable blocks to the simulations that predict the hit ratio at other pool sizes.
 
@@ -107,23 +95,6 @@ class HitPredictor:
         This is for blocks whose presence does not depend on the pool's size, such as pinned and deleted ones.
         """
         self._defer(partial(self._forget, list(keys)))
-
-    def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
-        """Replay a prefix lookup in simulated pools, to predict the hit ratio at other pool sizes.
-
-        The real pool found the first ``num_found`` of ``keys``. Only a sample of the keys, chosen by hash, is simulated. Passing
-        the blocks that were ``found`` is optional, and saves some of that hashing.
-        """
-        self.count_sampled(self.select_sampled(keys, found), len(keys), num_found, now)
-
-    def select_sampled(self, keys: Sequence[BlockKey], found: Sequence[Block]) -> list[BlockKey]:
-        """Return those of a prompt's block ``keys`` that are in the sample used to predict hit ratios at other pool sizes.
-
-        A key's hash decides whether it is in the sample. ``found`` has the blocks of the prompt's cached prefix, so that keys
-        already known to be outside the sample are not hashed again.
-        """
-        sampled = list(map(_get_key, self._select_blocks(found)))
-        return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
 
     def count_sampled(self, sampled: Sequence[BlockKey], num_asked: int, num_found: int, now: float) -> None:
         """Count the hits that a prefix lookup would have had in each of the simulated pool sizes.
@@ -190,17 +161,6 @@ class HitPredictor:
         self._size = min(num_blocks, _MAX_SAMPLED)
         self._rate = self._size / num_blocks if num_blocks else 1.0
         self.max_hash = math.ceil(self._rate * (1 << 32)) - 1
-
-    def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
-        """Return the blocks that belong to the sample, chosen by key hash, from which hit ratios are predicted.
-
-        The other blocks are flagged, so that later calls skip them without hashing their keys.
-        """
-        candidates = [block for block in blocks if block.may_be_sampled]
-        max_hash = self.max_hash
-        for block in candidates:
-            block.may_be_sampled = crc32(block.key or b"") <= max_hash
-        return [block for block in candidates if block.may_be_sampled]
 
     def _find_row(self, key: BlockKey) -> int:
         """Return a sampled key's row in the simulation's arrays, and allocate one if the key is new."""

@@ -1,116 +1,17 @@
-"""Tracks the blocks that requests have asked to keep for a time, in memory and on disk."""
+"""Tracks the prefixes that requests have asked the disk tier to keep for a time."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
-from itertools import groupby, islice
-from operator import attrgetter
+from collections.abc import Mapping, Sequence
 
-from kvferry.keys import BlockKey, Namespace, get_tenant
-from kvferry.kvstore.holds import Block
+from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.pool.deadlines import Deadlines
 
-__all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
+__all__ = ["MAX_RETAINED_FRACTION", "RetainedPrefixes"]
 
 MAX_RETAINED_FRACTION = 0.5
 """The fraction of a pool, or of a disk tier, that tenants without a quota may together ask to protect from eviction."""
-
-# Blocks that are protected from eviction until a deadline are grouped by (tenant, deadline), so that a group expires in one step.
-_Group = tuple[Namespace, float]
-
-
-class Retained:
-    """The cached blocks that requests have asked to keep (retain) until a deadline, ordered by deadline and then by last use.
-
-    A parent's deadline is never earlier than its child's, so children come first.
-
-    The ``take_`` methods end the retention of the blocks that they return.
-    """
-
-    def __init__(self) -> None:
-        self._group_of: dict[Block, _Group] = {}
-        self._groups: dict[_Group, dict[Block, None]] = {}
-        self._deadlines: Deadlines[_Group] = Deadlines()
-        self._tenants: dict[Namespace, Deadlines[_Group]] = {}
-        self._counts: Counter[Namespace] = Counter()
-
-    def __len__(self) -> int:
-        return len(self._group_of)
-
-    def __contains__(self, block: Block) -> bool:
-        return block in self._group_of
-
-    def add(self, blocks: Iterable[Block]) -> None:
-        """Track blocks that are no longer in use, but are protected from eviction until their ``retained_until`` time.
-
-        ``blocks`` must list children before parents.
-        """
-        for (namespace, deadline), run in groupby(blocks, attrgetter("namespace", "retained_until")):
-            tenant = get_tenant(namespace)
-            added = dict.fromkeys(run)
-            group = tenant, deadline
-            self._groups.setdefault(group, {}).update(added)
-            self._group_of.update(dict.fromkeys(added, group))
-            self._deadlines.set(group, deadline)
-            self._tenants.setdefault(tenant, Deadlines()).set(group, deadline)
-            self._counts[tenant] += len(added)
-
-    def remove(self, blocks: Iterable[Block]) -> None:
-        """Stop tracking the deadlines until which ``blocks`` are protected from eviction, as when a request acquires them.
-
-        Each block keeps its deadline in ``retained_until``, so that :meth:`add` can resume the protection later.
-        """
-        for group, run in groupby(blocks, self._group_of.pop):
-            tenant = group[0]
-            members = self._groups[group]
-            self._counts[tenant] -= len([members.pop(block) for block in run])
-            if not members:
-                del self._groups[group]
-                self._deadlines.drop(group)
-                self._tenants[tenant].drop(group)
-            if not self._counts[tenant]:
-                del self._counts[tenant], self._tenants[tenant]
-
-    def take_first(self, count: int, tenant: Namespace | None = None) -> list[Block]:
-        """End the eviction protection of up to ``count`` blocks with the earliest deadlines, and return them.
-
-        If ``tenant`` is given, only that tenant's blocks are considered.
-        """
-        queue = self._deadlines if tenant is None else self._tenants.get(tenant)
-        taken: list[Block] = []
-        while len(taken) < count and queue and (due := queue.first()):
-            taken += self._take(due[0], count - len(taken))
-        return taken
-
-    def take_expired(self, now: float) -> list[Block]:
-        taken: list[Block] = []
-        while (due := self._deadlines.first()) and due[1] <= now:
-            taken += self._take(due[0], None)
-        return taken
-
-    def take_excess(self, max_blocks: int, exempt: Container[Namespace]) -> list[Block]:
-        """End the retention of blocks until the tenants outside ``exempt`` together retain at most ``max_blocks``.
-
-        The tenant that retains the most loses blocks first. Returns the blocks that are no longer retained.
-        """
-        taken: list[Block] = []
-        while len(self) > max_blocks:
-            counts = {tenant: count for tenant, count in self._counts.items() if tenant not in exempt}
-            if (excess := sum(counts.values()) - max_blocks) <= 0:
-                break
-            largest = max(counts, key=counts.__getitem__)
-            # The tenant with the most protected blocks loses protection first. Take at most an eighth of its blocks before
-            # comparing again, so that tenants of similar size share the loss.
-            taken += self.take_first(min(excess, -(-counts[largest] // 8)), largest)
-        return taken
-
-    def _take(self, group: _Group, count: int | None) -> list[Block]:
-        blocks = list(islice(self._groups[group], count))
-        self.remove(blocks)
-        for block in blocks:
-            block.retained_until = 0.0
-        return blocks
 
 
 class RetainedPrefixes:

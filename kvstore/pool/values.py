@@ -1,19 +1,12 @@
-"""Finds values among a pool's stored blocks. ``kvstore.value_heads`` describes their format.
-
-The C++ extension does the same without a Python step for each key, and has its own class for the result.
-"""
+"""The queries with which the native core finds values in a pool. ``kvstore.value_heads`` describes their format."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.order.changes import ChangeLog
-from kvferry.kvstore.value_batches import DEFERRED, MISSING
-from kvferry.kvstore.value_heads import count_blocks, read_keys
-from kvferry.types import BlockId
 
 
 class ValueQuery(NamedTuple):
@@ -35,8 +28,7 @@ class ValueQuery(NamedTuple):
     skipped: Collection[BlockKey]
 
 
-@dataclass(slots=True)
-class FoundValues:
+class FoundValues(Protocol):
     """The result of a :class:`ValueQuery`. Nothing holds the blocks, so any later call may evict them.
 
     Attributes:
@@ -48,12 +40,12 @@ class FoundValues:
         suspects: The heads of the whole and partial values that may be stale. All others are certainly not.
     """
 
-    sizes: list[int] = field(default_factory=list)
-    whole: list[tuple[BlockKey, ...]] = field(default_factory=list)
-    num_blocks: int = 0
-    absent: list[BlockKey] = field(default_factory=list)
-    partial: list[BlockKey] = field(default_factory=list)
-    suspects: list[BlockKey] = field(default_factory=list)
+    sizes: list[int]
+    whole: list[tuple[BlockKey, ...]]
+    num_blocks: int
+    absent: list[BlockKey]
+    partial: list[BlockKey]
+    suspects: list[BlockKey]
 
 
 _MayRestore = Callable[[list[BlockKey]], bool]
@@ -72,32 +64,3 @@ LookupAnswer = tuple[int, list[BlockKey]]
 
 CommitDelete = Callable[[bytes, list[BlockKey]], None]
 """Gets the encoded response to a delete and its heads. It records the delete and responds, without using the pool."""
-
-
-def find_values(
-    query: ValueQuery, find: Callable[[Sequence[BlockKey]], Sequence[BlockId | None]], pool_blocks: int
-) -> FoundValues:
-    """Answer ``query`` with every value as a suspect. Raises ProtocolError if a head is another kind of block."""
-    found = FoundValues()
-    num_taken = 0
-    for head, block in zip(query.heads, find(query.heads), strict=True):
-        if block is None:
-            found.sizes.append(MISSING)
-            found.absent.append(head)
-            continue
-        found.sizes.append(DEFERRED)
-        if num_taken > query.max_blocks or head in query.skipped:
-            continue
-        nbytes, keys = read_keys(query.memory, head, block, query.block_bytes, pool_blocks)
-        is_first = not num_taken
-        num_taken += count_blocks(nbytes, query.block_bytes)
-        if not is_first and num_taken > query.max_blocks:
-            continue
-        found.suspects.append(head)
-        if not keys or None in find(keys):
-            found.partial.append(head)
-            continue
-        found.sizes[-1] = nbytes
-        found.whole.append(keys)
-        found.num_blocks += len(keys)
-    return found

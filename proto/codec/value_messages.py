@@ -47,7 +47,7 @@ def write_delete(heads: Sequence[BlockKey], *, if_stored: bool = False) -> bytes
 
 def read_held(response: bytes) -> tuple[list[int], list[BlockId]]:
     """Return the sizes and the blocks in the response to a lease or a reservation."""
-    if native_pool.IS_AVAILABLE and (sizes := native_pool.read_sizes(response)) is not None:
+    if (sizes := native_pool.read_sizes(response)) is not None:
         return sizes, []
     held = daemon_pb2.LeaseValuesResponse.FromString(response)
     return held.sizes[:], cast("list[BlockId]", held.blocks[:])

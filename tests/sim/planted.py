@@ -14,7 +14,6 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace, block_keys
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
@@ -22,7 +21,7 @@ from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.deadlines import Deadlines
-from kvferry.kvstore.pool.free_runs import FreeRuns
+from kvferry.kvstore.pool.table import BlockTable
 from kvferry.router.fleet import instances
 from kvferry.router.request.lifecycle import Attempts
 from kvferry.transfer import plan
@@ -65,25 +64,21 @@ def _epoch_not_compared() -> Iterator[Patch]:
 
 
 def _double_free() -> Iterator[Patch]:
-    """A block that is let go is put among the free ones twice: who gets it is not the only one."""
-    yield native_pool, "IS_AVAILABLE", False  # The core's free list cannot be patched.
-    drop = BlockPool._drop
-    take = FreeRuns.take
-    twice: WeakKeyDictionary[FreeRuns, set[BlockId]] = WeakKeyDictionary()
+    """A block is allocated again while its first owner still holds it."""
+    allocate = BlockTable.allocate
+    previous: WeakKeyDictionary[BlockTable, list[BlockId]] = WeakKeyDictionary()
 
-    def dropped(self: BlockPool, owner: OwnerId, hold: Hold) -> None:
-        drop(self, owner, hold)
-        twice.setdefault(self._table._empty, set()).update(block for block in hold.places if self._table._empty.has((block,)))
-
-    def taken(self: FreeRuns, count: int, after: BlockId | None = None) -> list[BlockId]:
-        blocks = take(self, count, after)
-        again = twice.get(self, set()).intersection(blocks)
-        twice.get(self, set()).difference_update(again)
-        self.add(sorted(again))
+    def allocate_twice(self: BlockTable, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
+        blocks = allocate(self, owner, hold, count, num_spare)
+        held = [block for block in previous.pop(self, ()) if self.slots[block].holders and block not in blocks + hold.blocks]
+        previous[self] = list(blocks)
+        if held and blocks:
+            self.share(held[:1], 0, hold.namespace, counts=False)
+            self.release(Hold(0.0, 0, blocks[:1], {blocks[0]: 0}, [None], hold.state), 0.0)
+            blocks[0] = held[0]
         return blocks
 
-    yield BlockPool, "_drop", dropped
-    yield FreeRuns, "take", taken
+    yield BlockTable, "allocate", allocate_twice
     yield BlockPool, "check_invariants", lambda self: None  # which would say so at once
 
 

@@ -23,7 +23,7 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.directory import EmbeddedDirectory
-from kvferry.kvstore.native_pool import IS_AVAILABLE, read_lookup
+from kvferry.kvstore.native_pool import read_lookup
 from kvferry.kvstore.pool.values import FoundValues
 from kvferry.kvstore.value_batches import DEFERRED, MISSING, HeldValues, LeaseValues
 from kvferry.kvstore.value_heads import read_keys
@@ -79,7 +79,7 @@ class ValueReads:
         state = self.state
         generation = state.generation_or_none
         # The disk tier learns of a lookup's retention time only from a hold.
-        if generation is None or state.session_or_none is None or not IS_AVAILABLE or (self.disk is not None and not is_put):
+        if generation is None or state.session_or_none is None or (self.disk is not None and not is_put):
             return False
         store = generation.store
         if not store.has_only_values or not self.deleter.deletions.is_empty or (lookup := read_lookup(message, is_put)) is None:

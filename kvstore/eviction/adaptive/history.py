@@ -6,7 +6,7 @@ Pure (no I/O).
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import groupby
@@ -16,8 +16,7 @@ from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.adaptive.guard import LruGuard
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
-from kvferry.kvstore.eviction.adaptive.visits import MAX_TURNS, Visit, VisitLog, VisitTable
-from kvferry.kvstore.holds import Block
+from kvferry.kvstore.eviction.adaptive.visits import MAX_TURNS, Visit, VisitLog
 
 __all__ = ["SHAPE", "History", "Visit"]
 
@@ -113,8 +112,8 @@ class History:
     again, and a lookup that misses asks for no other.
 
     Attributes:
-        find_visits: Returns the sequence number of each key's latest use, or 0. If the native core tracks the uses, the policy
-            sets this to the core's function.
+        find_visits: Returns the sequence number of each key's latest use, or 0. The policy sets this to the native core's
+            function.
     """
 
     def __init__(self, num_blocks: int) -> None:
@@ -122,8 +121,7 @@ class History:
         self.model.is_gradual = num_blocks >= _MIN_GRADUAL_BLOCKS
         self.guard = LruGuard(num_blocks)
         self.max_keys = _MIN_KEYS + 5 * num_blocks // 2
-        self._table = VisitTable(self.max_keys)
-        self.find_visits: Callable[[Sequence[BlockKey]], list[int]] = self._table.find_visits
+        self.find_visits: Callable[[Sequence[BlockKey]], list[int]] = lambda keys: [0] * len(keys)
         self._visits = VisitLog(max(_MIN_VISITS, num_blocks // _BLOCKS_PER_VISIT))
         self._values_until = 0
         self._latest_sign = 0
@@ -144,25 +142,6 @@ class History:
 
     def expect_values(self) -> None:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
-
-    def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Record that a finished request has used the prefix blocks ``chain``, so that their reuse can be predicted.
-
-        Consecutive blocks with the same history of use form a group. For each group, this yields a :class:`Visit` that describes
-        the new use, and the group's slice of ``chain``. It is called only if the C++ extension is not in use.
-        """
-        groups = []
-        first = 0
-        for number, num_keys in _count_repeats(self.find_visits(keys)):
-            block = chain[first]
-            groups.append(Group(not first, number, num_keys, keys[first], block.place, block.stored_at, block.acquired_at))
-            first += num_keys
-        first = 0
-        for visit in self.classify(groups, now, skew):
-            part = slice(first, first + visit.num_blocks)
-            self._table.put(keys[part], visit.number)
-            yield visit, part
-            first = part.stop
 
     def classify(self, chain: Sequence[Group], now: float, skew: float, num_alike: int = 1) -> list[Visit]:
         """Record that a request has released a prefix, and classify its blocks so that their reuse can be predicted.

@@ -8,10 +8,9 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from functools import cached_property
-from itertools import compress, count, groupby, pairwise, starmap
-from operator import itemgetter, ne
-from typing import Any, cast
+from itertools import compress, groupby, starmap
+from operator import itemgetter
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,9 +18,7 @@ from numpy.typing import NDArray
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.adaptive.hazards import BIN_AGES
 from kvferry.kvstore.eviction.adaptive.history import SHAPE, Group, History
-from kvferry.kvstore.eviction.adaptive.runs import Runs
 from kvferry.kvstore.eviction.policy import Policy
-from kvferry.kvstore.holds import Block
 from kvferry.kvstore.native_pool import Ranking, Table
 
 __all__ = ["Adaptive"]
@@ -38,8 +35,7 @@ _get_all_but_key = itemgetter(*(index for index, name in enumerate(Group._fields
 class Adaptive(Policy):
     """The eviction policy that learns when prefixes are reused, for a pool of ``blocks`` blocks.
 
-    This class predicts the reuse of blocks. If the pool keeps its blocks in kvferry's C++ extension, the extension orders them
-    for eviction by those predictions. Otherwise the pure-Python class :class:`Runs` orders them.
+    This class predicts the reuse of blocks, and the native core orders them for eviction by those predictions.
     """
 
     class_shape = SHAPE
@@ -56,9 +52,6 @@ class Adaptive(Policy):
         # eviction).
         self._evictions: deque[tuple[int, float]] = deque()
         self._spared_since = 0.0
-
-    def __len__(self) -> int:
-        return self._table.num_evictable if self._table else len(self._runs)
 
     def resize(self, num_blocks: int) -> None:
         self._history.guard.resize(num_blocks)
@@ -90,8 +83,6 @@ class Adaptive(Policy):
         ahead = times - self._spared_since
         return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
 
-    # The following methods are used when kvferry's C++ extension keeps the blocks' eviction order.
-
     def delegate(self, table: Table) -> None:
         super().delegate(table)
         self._ranking = table.use_adaptive(self._history.max_keys - self._size, BIN_AGES, self._history.model.values)
@@ -115,38 +106,6 @@ class Adaptive(Policy):
         ranking.follows_lru = self._history.should_follow_lru
         if not ranking.follows_lru:
             self._history.model.refit(self._now)
-
-    # The following methods keep the eviction order in Python, for pools that do not use kvferry's C++ extension.
-
-    @cached_property
-    def _runs(self) -> Runs:
-        return Runs(self._size)
-
-    def add(self, blocks: Iterable[Block], now: float) -> None:
-        if not (listed := list(blocks)[::-1]):
-            return
-        self._begin_release(now, len(self._runs) + len(listed))
-        keys = cast("list[BlockKey]", [block.key for block in listed])
-        parents = [block.parent for block in listed[1:]]
-        breaks = () if parents == keys[:-1] else compress(count(1), map(ne, parents, keys))
-        for first, end in pairwise((0, *breaks, len(listed))):
-            chain = listed[first:end]
-            for visit, part in self._history.record(chain, keys[first:end], self._now, self._now - now):
-                self._runs.add(visit, chain[part])
-
-    def remove(self, blocks: Iterable[Block]) -> None:
-        listed = list(blocks)
-        for block in listed:
-            block.acquired_at = self._now
-        self._runs.remove(listed)
-
-    def evict(self, count: int) -> list[Block]:
-        self.prepare_eviction(count)
-        return self._runs.evict(count, self.estimate_values, finishes_runs=self._history.has_values)
-
-    def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        visits = list(map(self._runs.get_visit, blocks))
-        return [visit.class_ for visit in visits], [visit.released_at for visit in visits]
 
     def _set_time(self, now: float) -> None:
         self._now = now

@@ -5,17 +5,12 @@ A visit is one use of consecutive blocks. Visits are stored in binary form, so t
 
 from __future__ import annotations
 
-import math
 import struct
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 from operator import attrgetter
 from typing import Any
 
 import numpy as np
-
-from kvferry.keys import BlockKey
 
 
 @dataclass(slots=True, eq=False)
@@ -27,7 +22,6 @@ class Visit:
         num_turns: How many uses led up to this one. New blocks inherit the count of the prefix that they extend.
         pause: The typical number of seconds between those uses, as a moving geometric mean.
         prompt_end: The length in blocks of the whole prompt to which these blocks belonged.
-        last_key: Unused, as is ``acquired_at``. Both remain for backward compatibility.
         number: The sequence number of this use, counted from 1.
         num_missed: How many of the blocks a later lookup asked for but did not find. Such a miss counts as a reuse, so storing
             the block again must not count as a second one.
@@ -40,8 +34,6 @@ class Visit:
     num_turns: int = 0
     pause: float = 0.0
     prompt_end: int = 0
-    last_key: BlockKey | None = None
-    acquired_at: float = -math.inf
     number: int = 0
     num_missed: int = 0
 
@@ -99,22 +91,3 @@ class VisitLog:
 
     def _read(self, number: int) -> tuple[Any, ...]:
         return _RECORD.unpack_from(self._records, number % self.capacity * _RECORD.size)
-
-
-class VisitTable:
-    """Maps each recently used block key to the sequence number of its latest use. The C++ extension has its own table."""
-
-    def __init__(self, max_keys: int) -> None:
-        self._max_recent = max_keys // 2
-        self._recent: dict[BlockKey, int] = {}
-        self._earlier: dict[BlockKey, int] = {}
-
-    def find_visits(self, keys: Sequence[BlockKey]) -> list[int]:
-        """Return the sequence number of each block key's latest use, or 0 for an unknown key."""
-        return [self._recent.get(key) or self._earlier.get(key, 0) for key in keys]
-
-    def put(self, keys: Iterable[BlockKey], number: int) -> None:
-        if len(self._recent) > self._max_recent:
-            self._earlier = self._recent
-            self._recent = {}
-        self._recent.update(zip(keys, repeat(number)))

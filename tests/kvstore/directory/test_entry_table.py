@@ -1,4 +1,4 @@
-"""The native table of (key, tag) pairs and its fallback, against a plain set."""
+"""The native table of (key, tag) pairs against a plain set."""
 
 import sys
 from collections import Counter
@@ -7,20 +7,17 @@ from random import Random
 import pytest
 
 from kvferry.kvstore import native_pool
-from kvferry.kvstore.directory.entry_table import NUM_TAGS, EntryTable, create_entry_table
+from kvferry.kvstore.directory.entry_table import NUM_TAGS, create_entry_table
 from tests.kvstore.directory.holders import draw_keys
 
 TAGS = (0, 1, 2, NUM_TAGS - 1)
-
-needs_core = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
 
 
 @pytest.mark.parametrize(
     "create",
     [
-        pytest.param(EntryTable, id="fallback"),
         pytest.param(create_entry_table, id="default"),
-        pytest.param(lambda: native_pool.EntryTable(1), id="one bucket", marks=needs_core),
+        pytest.param(lambda: native_pool.EntryTable(1), id="one bucket"),
     ],
 )
 def test_table_behaves_like_a_set_of_pairs(create):
@@ -52,7 +49,6 @@ def test_table_behaves_like_a_set_of_pairs(create):
         assert table.count_by_tag() == Counter(tag for _, tag in pairs)
 
 
-@needs_core
 def test_native_table_takes_10_bytes_for_an_entry_and_frees_them_in_bounded_steps():
     """The buckets are scaled down with the entries, so that their fixed cost has the share that it has with 3 million."""
     table = native_pool.EntryTable(256)

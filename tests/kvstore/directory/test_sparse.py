@@ -1,7 +1,6 @@
 """A directory holds a few keys of each prefix, and peers still find every kind of block, also when it is full."""
 
 import shutil
-import tracemalloc
 from contextlib import ExitStack
 from dataclasses import replace
 from random import Random
@@ -15,7 +14,7 @@ from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import NAMED_SALT, Fingerprint
 from kvferry.kvstore.daemon.replication.holders import locate_more
-from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport, Replica, entry_table, placements, sparse_contents
+from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport, Replica, placements, sparse_contents
 from kvferry.kvstore.directory.anchors import is_anchor
 from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.disk.index import DiskIndex
@@ -276,29 +275,6 @@ async def test_resync_handles_only_the_keys_that_it_reports(embedded):
         await holder.run()
     assert update.call_count < 20_000 / 12
     assert len(embedded._placements) < 20_000 / 12
-
-
-@pytest.mark.slow
-def test_fallback_directory_takes_16_bytes_for_an_entry_and_frees_them_in_bounded_steps(monkeypatch):
-    """The buckets are scaled down with the entries, so that their fixed cost has the share that it has with 3 million."""
-    monkeypatch.setattr(entry_table, "_NUM_BUCKETS", 256)
-    monkeypatch.setattr(placements, "create_entry_table", entry_table.EntryTable)
-    index = placements.Placements()
-    reports = [InventoryReport(node("a").address, tuple(draw_keys(number, 1000))) for number in range(50)]
-    tracemalloc.start()
-    try:
-        for report in reports:
-            index.report(report)
-        assert tracemalloc.get_traced_memory()[0] < 16 * 50_000
-    finally:
-        tracemalloc.stop()
-    assert max(map(len, index._table._buckets.values())) < 300, "an insertion moves only one bucket"
-    index.forget(node("a").address)
-    index.give_back()
-    assert 20_000 < len(index) < 50_000
-    for _ in range(2):
-        index.give_back()
-    assert not len(index)
 
 
 async def test_conversations_hit_as_often_as_with_an_entry_for_each_block():

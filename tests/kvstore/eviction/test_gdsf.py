@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction.gdsf import Gdsf
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import OwnerId
@@ -84,9 +82,7 @@ def test_gdsf_evicts_newer_short_prompts_before_a_long_one_but_eventually_evicts
     assert not [key for key in pool.stored() if key.startswith(b"a")]
 
 
-@pytest.mark.parametrize("is_native", [False, True])
-def test_deleted_prefix_that_is_stored_again_does_not_inherit_from_its_deleted_children(is_native, monkeypatch):
-    monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
+def test_deleted_prefix_that_is_stored_again_does_not_inherit_from_its_deleted_children():
     pool = BlockPool(2, Gdsf(30_000))
 
     def store(*keys):

@@ -5,17 +5,10 @@ from random import Random
 import pytest
 
 from kvferry.errors import InternalError, OutOfBlocksError, ProtocolError
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Eviction, Pin, PoolCounts
 from tests.kvstore.pool.prompts import make_keys, serve
-
-
-@pytest.fixture(autouse=True, params=["native", "python"])
-def _table(request, monkeypatch):
-    if request.param == "python":
-        monkeypatch.setattr(native_pool, "IS_AVAILABLE", False)
 
 
 def test_pool_allocates_only_its_usable_blocks_until_it_grows():

@@ -1,4 +1,4 @@
-"""Finding values in a pool. The native core must agree with the Python code, which hashes every key."""
+"""Finding values in a pool."""
 
 import hashlib
 import math
@@ -23,14 +23,11 @@ from kvferry.workers.client.store.value_format import hash_keys
 
 BLOCK = 128
 NUM_BLOCKS = 40
-needs_core = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
 
 
 class Pool:
-    def __init__(self, *, is_native=True):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
-            self.blocks = BlockPool(NUM_BLOCKS, Lru())
+    def __init__(self):
+        self.blocks = BlockPool(NUM_BLOCKS, Lru())
         self.memory = np.zeros(NUM_BLOCKS * BLOCK, np.uint8).data
 
     def put(self, head, nbytes, nonce, stamp=1, alias=b""):
@@ -76,25 +73,17 @@ def decode(method, message):
     return method.request.read(method.request.message.FromString(bytes(message)))
 
 
-@needs_core
-def test_native_and_python_pools_find_and_retain_the_same_values(run_seed):
+def test_lookup_has_the_effect_of_a_hold_and_its_release(run_seed):
     random = Random(run_seed)
     heads = [random.randbytes(16) for _ in range(16)]
-    pools = [Pool(), Pool(is_native=False)]
+    pools = [Pool(), Pool()]
     for step in range(300):
         value = random.choice(heads), random.randrange(6 * BLOCK), random.randbytes(16)
         wanted = random.sample(heads, random.randint(1, 8))
-        options = {"max_blocks": random.randint(1, 20), "skipped": random.sample(heads, 2)}
         retention = random.choice((0.0, 3.5))
-        results = []
         for pool in pools:
             pool.blocks.pass_time(step)
             pool.put(*value)
-            found = pool.find(wanted, **options)
-            results.append((found.sizes, found.whole, found.num_blocks, found.absent, found.partial))
-        assert results[0] == results[1]
-
-        # A lookup in the native core has the effect of a hold and its release.
         native, python = pools
         found = python.find(wanted)
         if found.num_blocks:
@@ -116,7 +105,6 @@ def test_native_and_python_pools_find_and_retain_the_same_values(run_seed):
         assert native.describe() == python.describe()
 
 
-@needs_core
 def test_native_core_leaves_stale_values_restores_and_new_puts_to_the_sidecar():
     pool = Pool()
     head = b"h" * 16
@@ -136,7 +124,6 @@ def test_native_core_leaves_stale_values_restores_and_new_puts_to_the_sidecar():
     assert read_sizes(encode_put([head, absent]), is_put=True) is None
 
 
-@needs_core
 def test_native_delete_evicts_all_values_or_none():
     pool = Pool()
     free, held, pinned, absent = (bytes([number]) * 16 for number in range(4))
@@ -167,7 +154,6 @@ def test_requests_are_those_that_protobuf_reads():
     assert decode(api.DELETE_VALUES, conditional) == DeleteValues(heads, if_stored=True)
 
 
-@needs_core
 @pytest.mark.parametrize("is_put", [False, True])
 def test_native_core_accepts_only_requests_that_the_codec_accepts(run_seed, is_put):
     random = Random(run_seed)
@@ -186,9 +172,8 @@ def test_native_core_accepts_only_requests_that_the_codec_accepts(run_seed, is_p
             assert set(map(get_marker, lookup[3])) == set(map(get_marker, request.heads))
 
 
-@pytest.mark.parametrize("is_native", [True, False])
-def test_value_is_whole_only_with_all_blocks_of_its_own_put(is_native):
-    pool = Pool(is_native=is_native)
+def test_value_is_whole_only_with_all_blocks_of_its_own_put():
+    pool = Pool()
     head = b"h" * 16
     absent = b"a" * 16
     keys = pool.put(head, 4 * BLOCK, b"1" * 16)
@@ -200,7 +185,6 @@ def test_value_is_whole_only_with_all_blocks_of_its_own_put(is_native):
         pool.find([keys[1]])
 
 
-@needs_core
 def test_suspects_are_the_values_that_are_older_than_the_limit_or_than_a_change():
     pool = Pool()
     old, replaced, renamed, current, alias = (bytes([250 + number]) * 16 for number in range(5))
@@ -214,9 +198,7 @@ def test_suspects_are_the_values_that_are_older_than_the_limit_or_than_a_change(
     assert pool.find([old, replaced, renamed, current], min_stamp=5, logs=[log, later]).suspects == [old, replaced, renamed]
 
 
-@pytest.mark.parametrize("is_native", [True, False])
-def test_keys_are_hashed_with_blake2b(is_native, monkeypatch):
-    monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
+def test_keys_are_hashed_with_blake2b():
     seed = bytes(range(32))
     names = ["é", "\ud800", *("x" * length for length in (300, 225, 224, 97, 96, 95, 0, 1, 2, 3, 4, 5, 6))]
     encoded = [name.encode(errors="surrogatepass") for name in names]
@@ -228,10 +210,8 @@ def test_keys_are_hashed_with_blake2b(is_native, monkeypatch):
         hash_keys(seed, ["key", 1])
 
 
-@pytest.mark.parametrize("is_native", [True, False])
 @pytest.mark.parametrize("block_bytes", [64, 128 << 10])
-def test_values_are_scattered_from_any_blocks_to_any_buffers(is_native, block_bytes, monkeypatch):
-    monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native and native_pool.IS_AVAILABLE)
+def test_values_are_scattered_from_any_blocks_to_any_buffers(block_bytes):
     pool = np.random.default_rng(0).integers(1, 256, (8, block_bytes), np.uint8)
     blocks = [7, 2, 3, 0, 5]
     sizes = {0: 0, 1: 3 * block_bytes - 63}
@@ -242,22 +222,22 @@ def test_values_are_scattered_from_any_blocks_to_any_buffers(is_native, block_by
         assert outs[first].tobytes() == pool[blocks[first:]].tobytes()[64 : 64 + nbytes] + bytes(9)
 
 
-@needs_core
 @pytest.mark.parametrize("block_bytes", [64, 128 << 10])
-def test_native_core_writes_the_same_blocks_as_python(block_bytes, monkeypatch):
+def test_values_are_written_after_their_headers_and_padded_with_zeros(block_bytes):
     random = np.random.default_rng(0)
     values = []
     for nbytes, alias in ((0, b""), (2 * block_bytes - 64, b"a" * 16), (2 * block_bytes - 63, b"")):
         parts = np.split(random.integers(1, 256, nbytes, np.uint8), [3, 3, 50])
         values.append(NewValue(b"h" * 16, parts, nbytes, alias, is_immutable=bool(alias)))
-    pools = np.ones((2, 8 * block_bytes), np.uint8)
-    for pool, is_native in zip(pools, (True, False), strict=True):
-        monkeypatch.setattr(native_pool, "IS_AVAILABLE", is_native)
-        write_values(pool, block_bytes, [4, 7, 2, 3, 0, 5], values, b"n" * 16)
-    assert pools[0].tobytes() == pools[1].tobytes()
+    pool = np.ones((8, block_bytes), np.uint8)
+    write_values(pool.ravel(), block_bytes, [4, 7, 2, 3, 0, 5], values, b"n" * 16)
+    for value, blocks in zip(values, ([4], [7, 2], [3, 0, 5]), strict=True):
+        written = pool[blocks].tobytes()
+        assert written.startswith(NEW_HEADER.pack(HEAD_MAGIC, value.nbytes, b"n" * 16, value.alias, value.is_immutable))
+        assert written[64:] == b"".join(map(bytes, value.parts)).ljust(len(written) - 64, b"\0")
+    assert (pool[[1, 6]] == 1).all()
 
 
-@needs_core
 def test_native_copy_stays_within_the_pool_and_the_buffers():
     pool = np.zeros(2 * BLOCK, np.uint8)
     out = np.zeros(BLOCK, np.uint8)

@@ -1,20 +1,19 @@
-"""Applies seeded operations to a pool, and yields all that its public interface shows after each."""
+"""Applies seeded operations to a pool, and checks what its public interface shows against its journal and holds."""
 
+from collections import Counter
+from contextlib import suppress
 from hashlib import blake2b
-from operator import attrgetter
 from random import Random
 
 from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.errors import KvferryError
+from kvferry.keys import get_tenant
 from kvferry.kvstore.eviction import policy_of
-from kvferry.kvstore.pool import BlockPool, idle, prompts
-from kvferry.kvstore.pool.block_map import build_map, describe_blocks
-from kvferry.stored import MapBlocks
-from kvferry.types import Eviction, Pin
+from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.journal import Stored
+from kvferry.types import Pin
 
 NAMESPACES = ("", "a", "a~" + "0" * 32, "b")
-get_holders = attrgetter("state", "writer", "holders", "quarantined", "key")
-get_metadata = attrgetter("id", "parent", "pin", "uses", "hits", "place", "namespace", "stored_at", "used_at", "retained_until")
 
 
 def make_keys(namespace, tokens):
@@ -38,11 +37,11 @@ class Operations:
         self.now = 0.0
         self.prompts = [(namespace, []) for namespace in NAMESPACES]
         self.writers = {}
+        self.journaled = set()
+        self.position = 0
         optional = [self.lease, self.pin, self.unpin, self.evict, self.retain, self.claim, self.quarantine, self.evict_matching]
         optional += [self.extend, self.join, self.expire]
-        # Where a held block has a cached parent, the core keeps that parent and the Python objects do not.
-        if eviction is not Eviction.ADAPTIVE:
-            optional += [self.add_tail, self.overlap, self.overlap]
+        optional += [self.add_tail, self.overlap, self.overlap]
         self.steps = [self.serve] * 4 + [self.release] * 2 + [step for step in optional if random.random() < 0.6]
         if grows:
             self.steps += [self.grow, self.zero, self.list_deepest]
@@ -51,34 +50,32 @@ class Operations:
         pool = self.pool
         for number in range(num_steps):
             self.now += self.random.expovariate(0.5)
-            position = pool.position
             step = self.random.choice(self.steps)
             pool.pass_time(self.now)
-            try:
-                result = step(f"owner-{number}")
-            except KvferryError as error:
-                result = str(error)
+            with suppress(KvferryError):
+                step(f"owner-{number}")
             pool.check_invariants()
-            yield {"step": (number, step.__name__, result), "events": sorted(map(repr, pool.changes(position).events))}
-            if number % 8 == 0:
-                yield self.describe()
+            yield
 
-    def describe(self):
+    def check(self):
         pool = self.pool
-        return {
-            "counts": (pool.counts(), pool.available, pool.usable, pool.num_unprotected, pool.num_retained, len(pool.policy)),
-            "holders": list(map(get_holders, pool.slots)),
-            "stored": {key: get_metadata(block) for key, block in prompts.copied(pool).items()},
-            "holds": (pool.holdings(self.now), pool.next_deadline()),
-            "tree": (dict(pool.num_children), {leaf.id for leaf in pool.tree.leaves}, set(pool.tree.forks)),
-            "ends": (set(pool.pinned), dict(pool.tree.tails), set(pool.stored_prompts())),
-            "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.estimate_idle(pool, self.now)),
-            "map": build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, self.now), MapBlocks(with_keys=True)),
-            "snapshot": set(pool.changes(-1).events),
-            "unzeroed": pool.list_unzeroed(0, self.size),
-            "scans": (pool.list_tenants(None, 9), list(pool.scan_roots()), pool.list_keys(2, 99, "a", 20.0, self.now - 20)),
-            "prediction": pool.predictor.predict(),
-        }
+        for event in pool.changes(self.position).events:
+            (self.journaled.add if isinstance(event, Stored) else self.journaled.remove)(event.key)
+        self.position = pool.position
+        stored = {block.key: block for block in pool.slots if block.key}
+        assert self.journaled == stored.keys() == set(pool.stored())
+        assert self.journaled == {event.key for event in pool.changes(-1).events}
+
+        num_children = Counter(block.parent for block in stored.values() if block.parent)
+        assert dict(pool.num_children) == num_children
+        assert {leaf.key for leaf in pool.tree.leaves} == stored.keys() - num_children.keys()
+        assert set(pool.tree.forks) == {key for key, count in num_children.items() if count > 1}
+
+        free = [block for block in pool.slots if not block.holders]
+        assert pool.available == sum(block.pin is not Pin.HARD for block in free)
+        assert len(pool.policy) == sum(bool(block.key) and not block.pin and not block.retained_until for block in free)
+        usage = Counter(get_tenant(block.namespace) for block in pool.slots if block.holders or block.key)
+        assert [pool.quotas.blocks(tenant) for tenant in "ab"] == [usage[tenant] for tenant in "ab"]
 
     def draw_prompt(self):
         random = self.random

@@ -36,7 +36,6 @@ from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, object
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.objects import bucket, cooldown, scan, sweep
-from kvferry.kvstore.pool import prefixes
 from kvferry.proto.codec import framed, rpc
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
@@ -229,7 +228,6 @@ class Machine:
         random = self._random
         plan = self._plan
         threading = self._loop.make_threading()
-        native_pool = sys.modules.get("kvferry.kvstore.native_pool")
         unused = ("FabricMonitor", "Exporter", "LinkService", "StallWatch", "DeviceSocket", "OfferSocket")
         return [
             *self.files.list_patches(),
@@ -283,8 +281,6 @@ class Machine:
             (jobs, "_start_loop", lambda _: loop),
             (operations, "FORK_GUARD", _Stub()),
             (stripes, "CHUNK_SLOTS", plan.index_chunk_slots),
-            (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[plan.seed % 5]),  # Chains are short here.
-            (native_pool, "IS_AVAILABLE", getattr(native_pool, "IS_AVAILABLE", False) and plan.seed % 7 > 1),  # Or the fallback.
             (disk_blocks, "_EVENTS_PER_STEP", (512, 512, 3)[plan.seed % 3]),
             (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
             (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),

@@ -50,11 +50,6 @@ def no_quarantine_for_frozen_clients(*_):
     return False
 
 
-@_replaces("kvstore.pool.prefixes.Prefixes.forget", "wrong bytes|needless error|(?s:.*)a segment must")
-def segment_outlives_its_blocks(*_):
-    pass
-
-
 @_replaces("kvstore.pool.allocator.BlockPool._count_leased", "needless error")
 def lease_cannot_be_extended(*_):
     return 0

@@ -16,8 +16,6 @@ from kvferry.kvstore.daemon.blocks.ledger import GrantLedger
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
-from kvferry.kvstore.eviction.adaptive import Adaptive
-from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts
 from kvferry.router.estimates.caches import CacheReplay
@@ -193,17 +191,6 @@ def test_retained_prefixes_expire_while_the_disk_is_unusable(start_sidecar, tmp_
             client.get([token] * 4, retention_seconds=600 if token == 19 else 0.01)
         [retained] = [each._retained._ends for each in keepers]
         wait_until(lambda: [deadline > time.monotonic() + 300 for deadline, *_ in [*retained.values()]] == [True])
-
-
-def test_the_eviction_history_forgets_old_keys(monkeypatch):
-    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 12)
-    monkeypatch.setattr("kvferry.kvstore.native_pool.IS_AVAILABLE", False)  # The core's table has a fixed size.
-    pool = BlockPool(8, Adaptive(8))
-    for number in range(200):
-        pool.seal("o", pool.acquire("o", (), 1, None, number).blocks, [number.to_bytes(16)])
-        pool.release("o")
-    sizes = measure([pool])
-    assert 16 <= sizes["VisitTable._recent"] + sizes["VisitTable._earlier"] <= 2 * 17
 
 
 def test_cost_model_stays_bounded_if_requests_begin_and_never_finish():

@@ -10,10 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.cache.long_reads import LongReads
 from kvferry.kvstore.pool import allocator
-from kvferry.kvstore.pool.native.table import NativeTable
+from kvferry.kvstore.pool.table import BlockTable
 from kvferry.proto.codec import framed
 from kvferry.proto.codec.framed import BlockingChannel
 from kvferry.workers.client.sidecar.jobs import Jobs
@@ -44,7 +43,7 @@ def test_each_call_takes_the_fewest_round_trips_and_no_event_loop(open_mooncake,
     monkeypatch.setattr(BlockingChannel, "exchange", count)
     monkeypatch.setattr(client, "Job", None)
     assert measure(store.put, "key", make(9000)) == (0, 2)
-    assert measure(store.put, "key", b"other") == (0, 1 if native_pool.IS_AVAILABLE else 2)
+    assert measure(store.put, "key", b"other") == (0, 1)
     assert measure(store.get, "key") == (make(9000), 1)
     assert measure(store.batch_is_exist, ["key", "first", "key"]) == ([1, 1, 1], 1)
     assert measure(store.batch_is_exist, ["absent", "other"]) == ([0, 0], 1)
@@ -52,7 +51,6 @@ def test_each_call_takes_the_fewest_round_trips_and_no_event_loop(open_mooncake,
     assert measure(store.remove, "key") == (NOT_FOUND, 3)  # A lookup finds out whether a peer has it.
 
 
-@pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
 def test_sidecar_answers_short_calls_without_decoding_them_and_puts_without_a_task(open_mooncake, monkeypatch):
     store = open_mooncake()
     store.put("first", b"waits for the disk")
@@ -66,14 +64,13 @@ def test_sidecar_answers_short_calls_without_decoding_them_and_puts_without_a_ta
     assert store.is_exist("key") == 0
 
 
-@pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
 def test_sidecar_counts_consecutive_lookups_together(open_mooncake, monkeypatch):
     store = open_mooncake()
     store.put("key", b"value")
     counted = []
-    count = NativeTable._count_lookups
+    count = BlockTable._count_lookups
     monkeypatch.setattr(allocator, "_MAX_LOOKUP_LAG_SECONDS", 3600.0)
-    monkeypatch.setattr(NativeTable, "_count_lookups", lambda *arguments: counted.append(count(*arguments)))
+    monkeypatch.setattr(BlockTable, "_count_lookups", lambda *arguments: counted.append(count(*arguments)))
 
     def is_counted_later():  # A background task may count between any two lookups.
         counted.clear()

@@ -13,9 +13,9 @@ from collections.abc import Hashable, Iterable
 from functools import lru_cache
 
 from kvferry.errors import InvalidRequestError
-from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, hash_names
+from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.kvstore import native_pool
-from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header, mark_head
+from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header
 from kvferry.workers.client.spec import KVSpec
 
 __all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
@@ -43,14 +43,9 @@ def hash_keys(seed: bytes, keys: Iterable[str | bytes], marker: bytes = b"", out
     if isinstance(keys, (str, bytes)):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
     try:
-        if native_pool.IS_AVAILABLE:
-            return native_pool.hash_names(seed, keys, marker, outer_seed)
-        heads = hash_names(NAMED_SALT + seed.hex(), keys)
+        return native_pool.hash_names(seed, keys, marker, outer_seed)
     except (TypeError, ValueError, BufferError):
         raise InvalidRequestError("a key must be a string or bytes", field="keys") from None
-    if outer_seed:
-        heads = hash_names(NAMED_SALT + outer_seed.hex(), heads)
-    return [mark_head(head, marker) for head in heads] if marker else heads
 
 
 @lru_cache

@@ -15,7 +15,7 @@ from kvferry.kvstore.daemon.cache.sweeper import Sweeper
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.record_table import RecordTable
-from kvferry.kvstore.pool.native.table import NativeTable
+from kvferry.kvstore.pool.table import BlockTable
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api
 from tests.kvstore.daemon.conftest import WORKER
@@ -120,7 +120,7 @@ def test_erase_of_a_tenant_without_blocks_does_not_scan_a_full_store(erase, open
     worker, node = open_store()
     num_stored = fill(node, NUM_BLOCKS)
     # The readers of the pool's journal list all blocks after the fill has overrun it. Only they pass no selection.
-    scans = record(NativeTable, "list_keys", lambda _, __, ___, count, *selection: count if selection else 0)
+    scans = record(BlockTable, "list_keys", lambda _, __, ___, count, *selection: count if selection else 0)
     assert erase([worker.sidecar], "--tenant=nobody")[0] == 0
     assert sum(scans) == 0
     assert worker.status().pool.cached == num_stored

@@ -28,7 +28,6 @@ from kvferry.kvstore.daemon.replication.puller import Puller
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
-from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.layout import Layout
 from kvferry.node import ReadCount
 from kvferry.proto.codec import api, rpc
@@ -143,7 +142,7 @@ async def test_peer_read_of_one_tenant_evicts_no_blocks_of_another(tmp_path: Fil
     ):
         await store(source, "chat", KEYS[:4], seed=1)
         pool = here.node.generation.store._pool
-        pool.quotas = Quotas({reader: 4})
+        pool._table.set_quotas({reader: 4})
         others = [BlockKey(number.to_bytes(16, "big")) for number in range(1, worker.layout.blocks - 3)]
         for namespace, keys in ((Namespace("other"), others), (reader, KEYS[8:12])):
             held = await worker.call(api.ACQUIRE, Acquire(OwnerId("w"), (), len(keys), namespace))

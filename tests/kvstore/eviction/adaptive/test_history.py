@@ -3,8 +3,7 @@
 import numpy as np
 import pytest
 
-from kvferry.kvstore.eviction.adaptive.history import SHAPE, History
-from kvferry.kvstore.holds import Block
+from kvferry.kvstore.eviction.adaptive.history import SHAPE, Group, History, _count_repeats
 from tests.kvstore.eviction.adaptive.prompts import make_keys
 
 KINDS = ("reused", "extended", "branch", "last", "tail")
@@ -16,12 +15,22 @@ class Recorder(History):
     def __init__(self):
         super().__init__(64)
         self.reuses = []
+        self.latest = {}
+        self.find_visits = lambda keys: [self.latest.get(key, 0) for key in keys]
         self.model.add_reuse = lambda release, fraction, age: self.reuses.append((fraction, age))
 
     def release(self, prompt, now, is_hit=True):
         """Return the visits of a prompt that was acquired or stored at ``now``. The pool's clock is 100 s behind."""
-        blocks = [Block(place, place=place, stored_at=now - 100, acquired_at=now * is_hit) for place in range(len(prompt))]
-        return [visit for visit, _ in self.record(blocks, make_keys(prompt), now, 100)]
+        keys = make_keys(prompt)
+        groups = []
+        first = 0
+        for number, num_keys in _count_repeats(self.find_visits(keys)):
+            groups.append(Group(not first, number, num_keys, keys[first], first, now - 100, now * is_hit))
+            first += num_keys
+        visits = self.classify(groups, now, 100)
+        numbers = [visit.number for visit in visits for _ in range(visit.num_blocks)]
+        self.latest.update(zip(keys, numbers, strict=True))
+        return visits
 
 
 def describe(visits):

@@ -1,8 +1,7 @@
-"""How the adaptive policy applies its model, in the native core and in Python. Each letter of a prompt is a block."""
+"""How the adaptive policy applies its model. Each letter of a prompt is a block."""
 
 import pytest
 
-from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction.adaptive.policy import Adaptive
 from kvferry.kvstore.pool import BlockPool
 from tests.kvstore.eviction.adaptive.prompts import make_keys
@@ -36,10 +35,8 @@ class Rig:
         return "".join(sorted(key.decode().strip()[-1] for key in self.pool.stored()))
 
 
-@pytest.fixture(params=["default", "python"])
-def rig(request, monkeypatch):
-    if request.param == "python":
-        monkeypatch.setattr(native_pool, "IS_AVAILABLE", False)
+@pytest.fixture
+def rig():
     return Rig()
 
 
@@ -83,7 +80,7 @@ def test_each_value_of_a_batch_counts_its_own_blocks_when_it_is_missed(rig):
     rig.pool.seal_chains("batch", chains)
     rig.pool.release("batch")
     rig.pool.check_invariants()
-    assert rig.history._visits.latest == (1 if native_pool.IS_AVAILABLE else 2)
+    assert rig.history._visits.latest == 1
     assert rig.serve("klmn") == "klmn"
     rig.pool.count_value_misses([keys[0] for keys in chains.values()] * 2)
     assert missed == [2, 2]

@@ -13,7 +13,7 @@ from kvferry.keys import block_keys
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.tiers.costs import CostModel
-from kvferry.kvstore.pool.native.table import NativeTable
+from kvferry.kvstore.pool.table import BlockTable
 from kvferry.proto.codec import api
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.workers.vllm import metadata
@@ -64,7 +64,7 @@ async def test_lookup_for_the_next_chat_turn_does_not_reprocess_the_blocks_of_ea
     work.watch(monkeypatch, GrpcDirectory, "locate", lambda _, keys: len(keys))
     work.watch(monkeypatch, index, "describe_block", lambda *_: 1)
     work.watch(monkeypatch, Chains, "list_chain", lambda _, first, end: end - first)
-    work.watch(monkeypatch, NativeTable, "share", lambda _, blocks, num_held, __: len(blocks) - num_held)
+    work.watch(monkeypatch, BlockTable, "share", lambda _, blocks, num_held, __: len(blocks) - num_held)
     assert await engine.compute(range(NUM_BLOCKS * SIZE), TABLES, block_hashes=HASHES) == NUM_OLD * SIZE
     assert work.pop("share") == NUM_OLD
     assert work.pop("locate") == NUM_NEW + 1  # A lookup starts at the last anchor that the sidecar has.
