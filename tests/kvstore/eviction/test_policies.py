@@ -1,5 +1,7 @@
 """The eviction order of each policy. Each letter of a prompt is a block."""
 
+from itertools import count
+
 import pytest
 
 from kvferry.kvstore.eviction import policy_of
@@ -12,6 +14,7 @@ class Rig:
     def __init__(self, eviction, num_blocks):
         self.pool = BlockPool(num_blocks, policy_of(eviction, num_blocks, ttl=10))
         self.now = 0
+        self.numbers = count()
 
     def serve(self, *prompts):
         for prompt in prompts:
@@ -28,7 +31,7 @@ class Rig:
         evicted = []
         while self.pool.available:
             before = self.list_cached()
-            self.pool.acquire(f"filler-{self.pool.available}", (), 1, None, self.now)
+            self.pool.acquire(f"filler-{next(self.numbers)}", (), 1, None, self.now)
             evicted += before - self.list_cached()
         return "".join(evicted)
 

@@ -7,7 +7,7 @@ from kvferry.cli.checks import software
 
 
 def test_import_without_the_core_fails_and_says_what_to_do():
-    program = "import sys; sys.modules['kvferry.native._core'] = None; import kvferry.transfer.engine"
+    program = "import sys; sys.modules['kvferry.native._core'] = None; import kvferry.native"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1
     assert "reinstall kvferry" in result.stderr
