@@ -29,8 +29,8 @@ from kvferry.node import RailUse
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
 from kvferry.transfer.transport import Batch, Completion, Offsets, TrafficClass
-from kvferry.transfer.transports.fake import one_by_one
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, OwnerId, Path, RequestId, decode_owner, prefill_owner
+from tests.fakes.transport import one_by_one
 from tests.sim.control_net import TICK
 from tests.sim.faults import Faults
 from tests.sim.loop import Life, Process, SimLoop

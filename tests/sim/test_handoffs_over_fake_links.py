@@ -25,8 +25,8 @@ from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, decode, decode_head
 from kvferry.transfer.send.credit import Credit
 from kvferry.transfer.send.link import IDLE_SECONDS, Handoff, Link
 from kvferry.transfer.transport import TrafficClass
-from kvferry.transfer.transports.fake import FakePeer, FakeTransport, Faults
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
+from tests.fakes.transport import FakePeer, FakeTransport, Faults
 
 # One token of one layer is 512 KiB, so that eight fill a frame and a prompt is many frames.
 LAYOUT = Layout(layers=3, tensors=1, heads=1, head_dim=128 << 10, dtype=DType.FLOAT32, block_tokens=2, blocks=8)

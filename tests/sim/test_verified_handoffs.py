@@ -37,8 +37,8 @@ from kvferry.transfer.plan import Plans, plan
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, decode, decode_head
 from kvferry.transfer.send.credit import Credit
 from kvferry.transfer.send.link import Handoff, Link
-from kvferry.transfer.transports.fake import FakePeer, FakeTransport, Faults
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Path, RequestId
+from tests.fakes.transport import FakePeer, FakeTransport, Faults
 
 OURS = Layout(layers=3, tensors=2, heads=2, head_dim=4, dtype=DType.FLOAT32, block_tokens=2, blocks=20)
 THEIRS = Layout(layers=3, tensors=2, heads=2, head_dim=4, dtype=DType.FLOAT32, block_tokens=3, blocks=20, order=HND)

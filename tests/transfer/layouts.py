@@ -92,3 +92,12 @@ def cells(span: PagesReady) -> set[tuple[int, int]]:
         for layer in range(span.first_layer, span.first_layer + span.layers)
         for token in range(span.first_token, span.first_token + span.tokens)
     }
+
+
+def choose_sources(target: Layout, sources: list[Layout]) -> list[int]:
+    """Return the source ranks that hold each layer and head of ``target`` once. Its TP rank picks among replicas."""
+    replicas: dict[object, list[int]] = {}
+    for rank, source in enumerate(sources):
+        if common := target.shard & source.shard:
+            replicas.setdefault(common, []).append(rank)
+    return sorted(ranks[target.tp_rank % len(ranks)] for ranks in replicas.values())

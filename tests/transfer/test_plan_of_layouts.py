@@ -16,9 +16,8 @@ from kvferry.errors import LayoutMismatchError, ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Kind, Layout
 from kvferry.transfer.plan import Plan, Plans, extents, plan, span_bytes
-from kvferry.transfer.ranks import source_ranks
 from kvferry.types import BlockId
-from tests.transfer.layouts import AXES, Side, spans
+from tests.transfer.layouts import AXES, Side, choose_sources, spans
 
 Memory = npt.NDArray[np.int64]  # one number a byte of a pool
 
@@ -248,7 +247,7 @@ def test_sending_ranks_together_write_each_kv_byte_of_a_receiving_rank_exactly_o
     held = min(side.blocks * side.block_tokens for side in (target, *sources))
     table = tuple(BlockId(block) for block in range(target.blocks))
     written = np.zeros(target.pool_bytes, dtype=np.int64)
-    for rank in source_ranks(target, sources):
+    for rank in choose_sources(target, sources):
         blocks = tuple(BlockId(block) for block in range(sources[rank].blocks))
         found = plan(sources[rank], blocks, target, table, PagesReady(0, target.total_layers, 0, held))
         assert found.bytes > 0
@@ -263,31 +262,6 @@ def test_sending_ranks_together_write_each_kv_byte_of_a_receiving_rank_exactly_o
 
 def ranks_of(layout: Layout, ranks: int, copies: int = 1) -> list[Layout]:
     return [replace(layout, tp_rank=rank, tp_size=ranks, head_copies=copies) for rank in range(ranks)]
-
-
-def test_destination_ranks_spread_over_the_source_ranks_that_replicate_their_kv_heads() -> None:
-    sources = ranks_of(BASE, 8, copies=4)  # 4 heads
-    assert [source_ranks(target, sources) for target in ranks_of(replace(BASE, heads=1), 4)] == [(0,), (1,), (6,), (7,)]
-    assert source_ranks(replace(BASE, heads=4), sources) == (0, 4)
-    latents = replace(BASE, tensors=1, heads=1, kind=Kind.LATENT)
-    chosen = [source_ranks(target, ranks_of(latents, 4, copies=4)) for target in ranks_of(latents, 8, copies=8)]
-    assert chosen == [(0,), (1,), (2,), (3,)] * 2
-
-
-@pytest.mark.parametrize(
-    ("sources", "why"),
-    [
-        (ranks_of(BASE, 2)[:1], "head 2 of layer 0 is held 0 times"),
-        ([], "head 0 of layer 0 is held 0 times"),
-        ([*ranks_of(BASE, 2), replace(BASE, heads=4)], "head 0 of layer 0 is held 2 times"),
-        ([replace(BASE, heads=4, layers=2, layers_after=2)], "head 0 of layer 2 is held 0 times"),
-        ([replace(BASE, heads=4), replace(BASE, heads=5)], "heads: 4 here, 5 there"),
-    ],
-)
-def test_source_ranks_whose_kv_shards_do_not_add_up_to_the_whole_model_are_refused(sources: list[Layout], why: str) -> None:
-    with pytest.raises(LayoutMismatchError) as caught:
-        source_ranks(replace(BASE, heads=4), sources)
-    assert caught.value.why == why
 
 
 def runs(src: Layout, dst: Layout, blocks: Sequence[int], span: PagesReady | None = None) -> int:

@@ -1,4 +1,4 @@
-"""Sketches of a prompt's KV, and their comparison. Pure.
+"""Sketches of a prompt's KV, and the verdicts on them. Pure.
 
 A sketch has a few random projections of each page and head, and its norm. The distance between two pages' projections estimates
 the distance between the pages. Rounding moves a page by a few percent of its norm, and foreign content by about its whole norm.
@@ -7,8 +7,7 @@ the distance between the pages. Rounding moves a page by a few percent of its no
 from __future__ import annotations
 
 import base64
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -17,14 +16,16 @@ from numpy.typing import NDArray
 
 from kvferry.common.backports import StrEnum
 
-__all__ = ["MIN_THRESHOLD", "NUM_PROJECTIONS", "Outcome", "Part", "Verdict", "WrongPage", "judge", "measure_max_error"]
+__all__ = [
+    "NUM_PROJECTIONS",
+    "Outcome",
+    "Part",
+    "Verdict",
+    "WrongPage",
+]
 
 NUM_PROJECTIONS = 8
-MIN_THRESHOLD = 0.2
-"""A page with a smaller relative error is never reported by :func:`judge`."""
 
-_NOISE_FACTOR = 3.0
-_MAX_THRESHOLD = 0.6  # With a higher threshold on the relative error, pages of an unrelated prompt would pass as correct.
 
 Floats = NDArray[np.float32]
 
@@ -156,77 +157,3 @@ def combine_verdicts(verdicts: Sequence[Verdict]) -> Verdict:
         min_scale_fault=max(each.min_scale_fault for each in verdicts),
         skipped=tuple(dict.fromkeys(what for each in verdicts for what in each.skipped)),
     )
-
-
-def measure_max_error(sketch: Sequence[Part], reference: Sequence[Part]) -> float | None:
-    """Return the largest relative error of a page, or None if the sketches have no page in common."""
-    return max((float(errors.max()) for _, errors in _measure_errors(sketch, reference)), default=None)
-
-
-def judge(served: Sequence[Part], references: Sequence[Sequence[Part]], noise: float, num_reused: int) -> Verdict:
-    """Compare a served prompt with its recomputations. A page is wrong only if it differs from all of them.
-
-    All layers have one threshold here, which suits only 16-bit dense models. Routers use :mod:`kvferry.router.audit.rule`.
-
-    Args:
-        noise: The largest error to expect between two recomputations.
-        num_reused: Number of leading tokens whose KV the instance took from a cache or received.
-    """
-    errors: dict[Part, Floats] = {}
-    has_difference = False
-    for reference in references:
-        for part, each in _measure_errors(served, reference):
-            errors[part] = np.minimum(each, errors.get(part, each))
-            has_difference |= bool(each.max() > MIN_THRESHOLD)
-    if not errors:
-        return Verdict(Outcome.UNTESTED, reason="the sketches have no page in common")
-    threshold = max(MIN_THRESHOLD, _NOISE_FACTOR * noise)
-    max_error = max(float(each.max()) for each in errors.values())
-    firsts = []
-    for part, each in errors.items():
-        if len(wrong := np.argwhere(each > threshold)):
-            index, head = map(int, wrong[0])
-            firsts.append(WrongPage(part, part.blocks[index], head, float(each[index, head]), not part.values[index, head, -1]))
-    if firsts:
-        num_wrong = sum(int((each > threshold).sum()) for each in errors.values())
-        return Verdict(
-            Outcome.WRONG, max_error, first=min(firsts, key=lambda page: _order(page, num_reused)), num_wrong=num_wrong
-        )
-    if not all(np.isfinite(part.values).all() for reference in references for part in reference):
-        return Verdict(Outcome.UNTESTED, max_error, "the engine computes NaNs or infinities for this prompt even without a cache")
-    if has_difference and threshold > _MAX_THRESHOLD:
-        return Verdict(Outcome.UNTESTED, max_error, f"two recomputations differ by {noise:.2f}, which is too much noise to tell")
-    return Verdict(Outcome.RIGHT, max_error)
-
-
-def _order(page: WrongPage, num_reused: int) -> tuple[int, str, int]:
-    """Return a sort key that puts first the wrong page that most likely caused the other errors.
-
-    Wrong KV spoils the tokens that are computed from it, but only in later layers.
-    """
-    is_reused = not page.part.is_state and page.first_token + page.part.block_tokens <= num_reused
-    layer = re.sub("[0-9]+", lambda digits: digits[0].zfill(6), page.part.layer)
-    return page.first_token if is_reused else num_reused, layer, page.first_token
-
-
-def _measure_errors(sketch: Sequence[Part], reference: Sequence[Part]) -> Iterator[tuple[Part, Floats]]:
-    """Yield the errors ``[blocks, heads]`` of each part that the reference has too, however its heads are divided among ranks."""
-    heads = {
-        (part.layer, part.tensor, part.block_tokens, part.blocks, part.first_head + head): part.values[:, head]
-        for part in reference
-        for head in range(part.values.shape[1])
-    }
-    for part in sketch:
-        numbers = range(part.first_head, part.first_head + part.values.shape[1])
-        keys = [(part.layer, part.tensor, part.block_tokens, part.blocks, number) for number in numbers]
-        if not all(key in heads for key in keys):
-            continue
-        expected = np.stack([heads[key] for key in keys], axis=1)
-        is_known = np.isfinite(expected).all(axis=-1)
-        norms = np.where(is_known, expected[..., -1], 0)
-        # A page with few tokens is measured against a typical one, because single tokens are noisier.
-        scale = np.maximum(norms, np.median(norms, axis=0)) + np.finfo(np.float32).tiny
-        with np.errstate(all="ignore"):
-            distances = np.linalg.norm(part.values[..., :-1] - expected[..., :-1], axis=-1)
-            errors = np.maximum(distances, abs(part.values[..., -1] - norms)) / scale
-        yield part, np.where(is_known, np.where(np.isnan(errors), np.inf, errors), 0).astype(np.float32)

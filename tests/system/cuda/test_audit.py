@@ -7,9 +7,10 @@ import torch
 
 from kvferry.common.protocol.audits import KEY_VARIABLE
 from kvferry.common.protocol.copies import compare_copy
-from kvferry.common.protocol.sketches import Outcome, measure_max_error
+from kvferry.common.protocol.sketches import Outcome
 from kvferry.workers.device.small_copies import Download
 from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec
+from tests.fakes.sketch_errors import measure_max_error
 from tests.system.cuda import bench_audit
 from tests.system.cuda.conftest import GPU, count
 from tests.system.cuda.kernels import busy_gpu, count_waits

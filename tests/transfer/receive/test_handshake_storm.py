@@ -17,9 +17,9 @@ from kvferry.handoff import DataEndpoint, Grant, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.transports.fake import FakeLink, FakePeer, FakeTransport
 from kvferry.transfer.transports.reconnecting_link import redial_pause
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
+from tests.fakes.transport import FakeLink, FakePeer, FakeTransport
 
 NODES = [NodeAddress(NodeId(f"node-{number}"), Incarnation("0" * 16)) for number in range(12)]
 PAIRS = list(permutations(NODES, 2))

@@ -19,8 +19,8 @@ from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.send.peer_links import LinkState, PeerLinks
-from kvferry.transfer.transports.fake import FakeLink, FakePeer, FakeTransport
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
+from tests.fakes.transport import FakeLink, FakePeer, FakeTransport
 
 PEERS = [NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in "ab"]
 GONE = PeerUnavailableError("nobody answers")

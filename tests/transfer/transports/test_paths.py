@@ -18,8 +18,8 @@ from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.send import connect
 from kvferry.transfer.send.link import Handoff, Link
-from kvferry.transfer.transports.fake import FakeLink, FakePeer, FakeTransport
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
+from tests.fakes.transport import FakeLink, FakePeer, FakeTransport
 
 LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=2, blocks=2)
 SOURCE, TARGET = (NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in ("p", "d"))

@@ -19,11 +19,11 @@ from kvferry.native.status import Status
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, decode, decode_head
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Completion, Transport, TransportLink
-from kvferry.transfer.transports.fake import FakePeer, FakeTransport, Faults
 from kvferry.transfer.transports.shm import ShmTransport
 from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
 from kvferry.transfer.transports.verbs import RdmaTransport
 from kvferry.types import Epoch, GrantId
+from tests.fakes.transport import FakePeer, FakeTransport, Faults
 from tests.transfer import devices
 from tests.transfer.devices import ADDRESS, PORTS
 from tests.transfer.transports.far_end import FarEnd, FarHost, LocalFarEnd, wait_until

@@ -5,8 +5,9 @@ import torch
 
 from kvferry.common.protocol.audits import KEY_VARIABLE, Sketch, join_replies
 from kvferry.common.protocol.copies import compare_copy
-from kvferry.common.protocol.sketches import Outcome, measure_max_error
+from kvferry.common.protocol.sketches import Outcome
 from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec, MambaSpec
+from tests.fakes.sketch_errors import measure_max_error
 
 NUM_DRAFTS = 2
 CONV = (3 + NUM_DRAFTS, 24)

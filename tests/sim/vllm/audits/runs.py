@@ -10,8 +10,9 @@ from itertools import count
 from kvferry.common.protocol.audits import HANDOFF, PARAM, STORE, VERSION, Action, Order, Sketch, join_replies
 from kvferry.common.protocol.copies import compare_copy
 from kvferry.common.protocol.page_digests import list_replicas
-from kvferry.common.protocol.sketches import Outcome, measure_max_error
+from kvferry.common.protocol.sketches import Outcome
 from kvferry.router.audit.auditor import Audit, Auditor, Served
+from tests.fakes.sketch_errors import measure_max_error
 from tests.sim.data_net import Violation
 from tests.sim.vllm.audits.damage import Damage
 from tests.sim.vllm.audits.edges import KEY, replace_audit_edges, wrap

@@ -3,12 +3,12 @@ from itertools import product
 import pytest
 
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError
-from kvferry.transfer.ranks import source_ranks
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.handoff.routes import Routes
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata, unpack_metadata
 from kvferry.workers.sglang.request.token_ids import check_token_ids
+from tests.transfer.layouts import choose_sources
 
 
 def test_each_prefill_rank_is_either_read_for_its_kv_heads_or_listed_once_as_unneeded():
@@ -23,7 +23,7 @@ def test_each_prefill_rank_is_either_read_for_its_kv_heads_or_listed_once_as_unn
         routes = Routes(heads, *sizes)
         ranks = range(len(decode))
         sources = [routes.list_sources(rank) for rank in ranks]
-        assert sources == [list(source_ranks(layout, prefill)) for layout in decode]
+        assert sources == [choose_sources(layout, prefill) for layout in decode]
         bystanders = [each for rank in ranks for each in routes.list_bystanders(rank)]
         assert sorted([*set().union(*sources), *bystanders]) == list(range(len(prefill)))
 

@@ -22,8 +22,6 @@ from kvferry.native.status import Status
 from kvferry.transfer.transport import Batch, Completion, Offsets, Op, Scope
 from kvferry.types import Epoch, GrantId, NodeAddress, Path
 
-__all__ = ["Arrival", "FakeLink", "FakePeer", "FakeTransport", "Faults", "one_by_one"]
-
 Bytes = npt.NDArray[np.uint8]
 
 _MAX_BATCHES = 1024
