@@ -67,9 +67,6 @@ _MAX_BLOCKING_UNMAP_BYTES = 256 << 20
 _SLICE_BYTES = 2 << 20
 _TOUCH_POLL_SECONDS = 0.05
 _MAX_TOUCH_POLL_SECONDS = 2.0
-# A peer of release 0.7 or earlier faults in all of a fully allocated file when it connects, which outlasts its timeout for a
-# large store. A sparse arena's file therefore ends with a hole, which no transparent huge page can fill.
-_HOLE_BYTES = 4 << 20
 _HINT = "Reduce --pool-bytes"
 
 # This lock makes threads create large arenas one at a time, so that each check of available memory accounts for the others.
@@ -500,7 +497,7 @@ def _create_unnamed_file(directory: Path) -> int:
 def _reserve(fd: int, size: int, kind: ArenaKind, allocate: _Allocate) -> Arena:
     """Size, map, preallocate and seal ``fd``. On failure, close it and raise MemoryUnavailableError."""
     try:
-        os.ftruncate(fd, size + _HOLE_BYTES if kind is ArenaKind.MEMFD and allocate is None else size)
+        os.ftruncate(fd, size)
     except OSError as error:
         os.close(fd)
         raise _out_of_memory(size, error.strerror or str(error)) from error

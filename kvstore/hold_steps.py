@@ -45,13 +45,6 @@ class HoldEvent(IntEnum):
     QUIESCED = auto()
     """No peer can read or write the quarantined blocks any longer, so they are safe to reuse."""
 
-    # The following are aliases, kept for code that uses the event names of earlier kvferry releases.
-    TAKEN_UNTIL = ACQUIRED_WITH_DEADLINE
-    TAKEN = ACQUIRED
-    LET_GO = RELEASED
-    TOUCHED = QUARANTINED
-    QUIET = QUIESCED
-
 
 _H = HoldState
 TRANSITIONS: dict[tuple[HoldState, HoldEvent], HoldState] = {

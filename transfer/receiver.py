@@ -72,7 +72,7 @@ class Gate(Protocol):
     Calls never overlap, and must return quickly because their threads also serve other pools.
 
     ``grant`` identifies both a sender's permission to write and the memory ranges that were opened for it. A call may still
-    arrive after that permission has ended. ``source`` is the sender's KV layout, and is passed only if the sender holds other
+    arrive after that permission has ended. ``source`` is the sender's KV layout, or None unless the sender holds other
     layers or heads than the receiver.
     """
 
@@ -100,13 +100,11 @@ class Gate(Protocol):
 class _Writer(Struct, frozen=True):
     """A peer that sends KV to this receiver.
 
-    ``source`` holds the extra arguments for the callbacks that report the peer's writes. It is ``(peer's KV layout,)`` if the two
-    ends have different layers or heads. Otherwise it is empty, so that callbacks written for kvferry 0.1, which take no layout,
-    keep working.
+    ``source`` is the peer's KV layout if the two ends have different layers or heads.
     """
 
     where: Where
-    source: tuple[Layout, ...]
+    source: Layout | None
     has_checksums: bool
 
 
@@ -269,8 +267,8 @@ class Receiver:
             case EventKind.ARRIVED:
                 writer = self._writers.get(event.link) or self._describe_writer(event.link)
                 if not writer.has_checksums:
-                    self._gate.vouched(grant, epoch, None, writer.where, *writer.source)
-                self._gate.arrived(grant, epoch, PagesReady(*_TAG.unpack(event.tag)), event.nbytes, *writer.source)
+                    self._gate.vouched(grant, epoch, None, writer.where, writer.source)
+                self._gate.arrived(grant, epoch, PagesReady(*_TAG.unpack(event.tag)), event.nbytes, writer.source)
             case EventKind.QUIET:
                 self._gate.quiet(grant, epoch)
             case EventKind.PEER_LOST:
@@ -290,8 +288,8 @@ class Receiver:
         The result is cached until that connection ends.
         """
         if (peer := self._peers.find(link)) is None:
-            return _Writer(Where(stage=Stage.HANDOFF), (), has_checksums=True)
-        source = () if peer.identity.layout.shard == self._shard else (peer.identity.layout,)
+            return _Writer(Where(stage=Stage.HANDOFF), None, has_checksums=True)
+        source = None if peer.identity.layout.shard == self._shard else peer.identity.layout
         writer = self._writers[link] = _Writer(peer.where(), source, peer.checksums and peer.path is not Path.TCP)
         return writer
 
@@ -325,7 +323,7 @@ class Receiver:
             self._gate.peer_failed(frame.grant, frame.epoch, frame.error)
         else:
             writer = self._writers.get(link) or self._describe_writer(link)
-            self._gate.vouched(frame.grant, frame.epoch, frame.values, writer.where, *writer.source)
+            self._gate.vouched(frame.grant, frame.epoch, frame.values, writer.where, writer.source)
 
     def _handle_link_ended(self, link: int, status: Status, why: str) -> None:
         self._ending.discard(link)

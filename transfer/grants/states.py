@@ -57,13 +57,6 @@ class GrantEvent(Enum):
     CHECKSUM_MISMATCH = auto()
     ADOPTED = auto()
 
-    # The following aliases keep the event names of earlier kvferry versions working.
-    BROKE = PROTOCOL_ERROR
-    TAKEN_BACK = REVOKED
-    QUIET = QUIESCED
-    AGREED = VERIFIED
-    DIFFERED = CHECKSUM_MISMATCH
-
     __hash__ = object.__hash__
 
 

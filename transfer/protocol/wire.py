@@ -193,7 +193,7 @@ class Hello:
         regions: The initiator's registered memory regions, indexed by region ID.
         queue: The queue pair to connect to, for ``Path.RDMA``.
         checksums: Whether the initiator can send checksums of the KV. It cannot for KV in GPU memory.
-        target: The name of the pool to connect to, because several pools can share one TCP port. Older versions send none.
+        target: The name of the pool to connect to, because several pools can share one TCP port.
         survey: If set, the connection only tests RDMA connectivity between these pairs of addresses, and ``queue`` is absent. An
             empty list just asks for the peer's RDMA addresses.
         is_extra: The link works without this connection, so a target that is short of descriptors should refuse it.
@@ -219,8 +219,7 @@ class Welcome:
         regions: The target's memory regions, indexed by region ID. With ``Path.SHM``, the file descriptors of readable regions
             are attached.
         rail: The target's queue pair and memory keys, for ``Path.RDMA``.
-        addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs. It is None from older versions,
-            which do not support connectivity tests.
+        addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs.
         survey: HELLO can request a connectivity test for a list of pairs of local and remote RDMA addresses. For each pair, this
             has the target's queue pair or why it could not connect. It may cover only the start of the list.
         port_problem: In response to such a test, why some of the target's RDMA ports are not in use.
@@ -229,7 +228,7 @@ class Welcome:
     identity: Identity
     regions: tuple[RegionInfo, ...]
     rail: RailInfo | None = None
-    addresses: tuple[PortAddress, ...] | None = None
+    addresses: tuple[PortAddress, ...] = ()
     survey: tuple[TrialTarget | str, ...] = ()
     port_problem: str = ""
 
@@ -415,10 +414,9 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             response: dict[str, Any] = {"regions": _region_fields(regions)}
             if rail is not None:
                 response["rail"] = asdict(rail)
-            if frame.addresses is not None:
-                response["addresses"] = frame.addresses
-                response["survey"] = [_trial_target_fields(each) for each in frame.survey]
-                response["port_problem"] = frame.port_problem[:_MAX_TEXT]
+            response["addresses"] = frame.addresses
+            response["survey"] = [_trial_target_fields(each) for each in frame.survey]
+            response["port_problem"] = frame.port_problem[:_MAX_TEXT]
             return _FrameType.WELCOME, checked.dump({**_identity_fields(identity), **response})
         case Refuse(identity, error):
             return _FrameType.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
@@ -478,7 +476,7 @@ def _read_welcome(body: bytes) -> Welcome:
         _read_identity(fields),
         _read_regions(fields["regions"]),
         rail,
-        _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address) if "addresses" in fields else None,
+        _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address),
         _read_list(fields.get("survey", []), MAX_TRIALS, _read_trial_target),
         _read_cause(fields.get("port_problem", "")),
     )

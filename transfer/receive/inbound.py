@@ -139,7 +139,7 @@ class Peers:
             OverloadedError: The link already has a connection, and other links need the remaining device capacity.
         """
         self._close_failed_rails(peer.token)
-        with self._adapters.accept(queue, peer.identity.address.node, f"{peer.token} {stream}") as route:
+        with self._adapters.accept(queue, peer.identity.address.node) as route:
             rail = ServedRail(route, queue, f"{peer.identity.address} {peer.token}")
 
         def serve(link: int) -> int:
@@ -345,7 +345,7 @@ class InboundHandshake:
                 return
             rail = self._serve(frame, fds)
             self._is_served = True
-            addresses = self._regions.adapters.list_addresses() if rail else None
+            addresses = self._regions.adapters.list_addresses() if rail else ()
             welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail, addresses=addresses))
         finally:
             close_all(fds)
@@ -377,8 +377,8 @@ class InboundHandshake:
             raise VersionMismatchError(
                 "the peer does not send page checksums",
                 where=self._where(),
-                why="it uses GPUDirect or its version does not support them, but this sidecar runs with --verify=full",
-                hint="Run the same version of kvferry on both sides, or use --verify=sampled on this sidecar.",
+                why="it uses GPUDirect, but this sidecar runs with --verify=full",
+                hint="Use --verify=sampled on this sidecar.",
             )
         # A peer's link can have several connections. Warn about its missing checksums only on the first.
         if self._verify is Verify.SAMPLED and hello.stream == 0 and not self._regions.has_device_memory:

@@ -152,7 +152,7 @@ class _Dialer:
     def __post_init__(self) -> None:
         adapters = self.regions.adapters
         self._token = ""
-        # Counts all connection attempts, failed ones too, because a version 0.1 peer chooses its port by the attempt's number.
+        # Numbers the link's handshakes. Number 0 starts a new link at the peer.
         self._num_attempts = 0
         # The peer's TCP address that last accepted a handshake. The handshakes of the link's further queue pairs use it too.
         self._last_reached = self.endpoint
@@ -238,7 +238,7 @@ class _Dialer:
             _probe_rail(queue, way, rail.mailbox, self.target, min(timeout, self.probe_seconds))
         offered_ports = {rail.queue.port}
         if not (is_failover or address.num_link_failures):  # In those cases, the peer does not choose by its GPU.
-            offered_ports.update(each.port for each in welcome.addresses or () if each.key not in address.excluded)
+            offered_ports.update(each.port for each in welcome.addresses if each.key not in address.excluded)
         remote = _describe_remote_regions(welcome.regions, rail)
         self.link.add_rail(sock.fileno(), queue, way, rail.mailbox, remote, rail.queue, offered_ports)
 

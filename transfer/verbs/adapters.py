@@ -398,22 +398,15 @@ class Adapters:
         ways = [(port, gids[0]) for port in ports if (gids := rank_gids(port, peer))]
         return self._use(*choose(sorted(ways or find_routes(ports, peer), key=order)))
 
-    def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
+    def accept(self, peer: QueueAddress, node: str) -> contextlib.AbstractContextManager[Way]:
         """Choose the local port and GID for an incoming queue pair from ``node``. Return a context manager that yields them.
 
         A peer that retries should get another local port, in case the last one was unreachable. The choice therefore depends on
         how many failed attempts the peer reports.
-
-        Peers that run kvferry 0.1 do not report that, and get a random port. ``attempt`` is the random seed, and must differ in
-        each handshake.
         """
         ports = self.require_ports()
         gpu = self.steering.gpu
         avoided = self.steering.get_avoided(node)
-        # A peer that runs kvferry 0.1 does not report its failed attempts. Ignore load and GPU affinity when choosing a port for
-        # it, or every retry could get the same unreachable port.
-        if not peer.port:
-            return self._use(*choose_inbound(ports, peer, attempt, {}, None, avoided))
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
 
     def use(self, address: PortGid) -> contextlib.AbstractContextManager[Way]:

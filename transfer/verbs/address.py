@@ -52,8 +52,7 @@ def _parse_gid(text: str) -> IPAddress:
 class QueueAddress:
     """The parameters that a peer needs to connect to a queue pair.
 
-    The *initiator* is the end that connects, and the *target* the end that accepts. Peers that run kvferry 0.1 omit the fields
-    that have a default value.
+    The *initiator* is the end that connects, and the *target* the end that accepts.
 
     Attributes:
         packet_sequence: Initial packet sequence number (PSN).

@@ -25,7 +25,6 @@ __all__ = [
     "Port",
     "discover",
     "locate_pci_device",
-    "node_of_memory",
 ]
 
 IPAddress = IPv4Address | IPv6Address
@@ -208,15 +207,6 @@ def locate_pci_device(address: str, root: Path = Path("/")) -> PciLocation | Non
     numbers = sorted(int(node.name.removeprefix("node")) for node in nodes.glob("node[0-9]*"))
     distances = map(int, _read(nodes / f"node{location.numa_node}/distance").split())
     return replace(location, numa_distances=tuple(zip(numbers, distances, strict=False)))
-
-
-def node_of_memory(address: int, root: Path = Path("/")) -> int | None:
-    """Return the NUMA node that holds most pages of the mapping that starts at ``address``, or None if unknown."""
-    for line in _read(root / "proc/self/numa_maps").splitlines():
-        if int(line.partition(" ")[0], 16) == address:
-            pages = {int(node): int(count) for node, count in re.findall(r" N(\d+)=(\d+)", line)}
-            return max(pages, key=lambda node: pages[node], default=None)
-    return None
 
 
 def _read_location(device: Path) -> PciLocation:

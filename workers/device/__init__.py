@@ -7,7 +7,7 @@ pinned host memory, in which a *slot* holds one block. A *lease* is a claim on s
 - ``base`` is the device interface, ``accelerator`` implements it with torch, and ``adapters`` selects an implementation.
 - ``copier`` runs copies in the background, ordered by events. ``small_copies`` moves indices and results on the current stream.
 - ``bounce`` passes copies of unpinned host memory through pinned buffers, and ``tensor_copies`` does so for a client's tensors.
-- ``slots`` decides which transfer may use which part of the staging pool, and ``pool`` waits for those decisions.
+- ``slots`` decides which transfer may use which part of the staging pool.
 
 ``pinning`` pins host memory within the budget of ``page_tables``, and ``cache_map`` describes a cache for the direct paths. Only
 ``small_copies``, ``tensor_copies``, ``accelerator`` and its helpers ``cuda_calls`` and ``cuda_driver`` import torch.

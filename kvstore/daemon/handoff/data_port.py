@@ -111,17 +111,8 @@ async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mappi
         if hello and hello.target in services:
             services[hello.target](sock, partial(nodes[0].refusals.add, Port.DATA))
         else:
-            _deliver(sock, next((node for node in nodes if hello and _is_target(node, hello)), nodes[0]))
+            _deliver(sock, next((node for node in nodes if hello and hello.target == node.address.node), nodes[0]))
         stack.pop_all()
-
-
-def _is_target(node: BasePool, hello: Hello | StartTls) -> bool:
-    if isinstance(hello, StartTls) or hello.target:
-        return hello.target == node.address.node
-    # A handshake of version 0.1 names no target pool. Choose the pool with the sender's tensor-parallel rank, which is the
-    # receiver when both engines have the same tensor-parallel size.
-    store = node.state.store_or_none
-    return store is not None and store.layout.tp_rank == hello.identity.layout.tp_rank
 
 
 def _deliver(sock: socket.socket, node: BasePool) -> None:

@@ -1,4 +1,4 @@
-"""Checksums that advance with the layers equal those that version 0.1 computes at the end."""
+"""Checksums that advance with the layers equal those that are computed at the end."""
 
 import queue
 from contextlib import closing, contextmanager

@@ -67,11 +67,11 @@ class _Ears:
         self.arrivals: list[bytes] = []
         self.failed: list[tuple[GrantId, Epoch, KvferryError]] = []
 
-    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
+    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: object) -> None:
         values = (span.first_layer, span.layers, span.first_token, span.tokens)
         self.arrivals.append(b"".join(value.to_bytes(4, "little") for value in values))
 
-    def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
+    def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: object) -> None:
         """No window here asks for checksums."""
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:

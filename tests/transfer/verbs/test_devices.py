@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvferry.errors import ConfigError
-from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, discover, node_of_memory
+from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, discover
 from kvferry.transfer.verbs.gid import choose_gid, ports_toward
 from tests.transfer.verbs.rdma_machine import ADDRESSES, NETWORKS, add_device, write
 
@@ -52,16 +52,6 @@ def test_infiniband_port_reaches_every_peer_with_its_own_gid(tmp_path: Path) -> 
     (port,) = discover(tmp_path)
     assert (port.mtu, port.numa_node, port.driver) == (0, None, "mlx5_1 here")
     assert choose_gid(port, ip_address("10.0.1.2")).kind is GidKind.INFINIBAND
-
-
-def test_numa_node_of_memory_is_the_one_that_holds_most_of_it(tmp_path: Path) -> None:
-    assert node_of_memory(0x7F0000000000, tmp_path) is None
-    maps = """55d0c0000000 default file=/usr/bin/python3 mapped=9 N0=9 kernelpagesize_kB=4
-7f0000000000 default file=/memfd:arena\\040(deleted) dirty=700 N0=200 N1=500 kernelpagesize_kB=4
-7f1000000000 default"""
-    write(tmp_path, {"proc/self/numa_maps": maps})
-    found = [node_of_memory(address, tmp_path) for address in (0x55D0C0000000, 0x7F0000000000, 0x7F1000000000, 0x7F1000001000)]
-    assert found == [0, 1, None, None]
 
 
 def test_error_lists_each_unusable_port_with_its_reason(tmp_path: Path) -> None:

@@ -120,12 +120,10 @@ def accept(ports, peer, **options):
     return str(choose_inbound(ports, peer, "", options.pop("loads", {}), **options)[0])
 
 
-def test_target_chooses_a_port_with_the_peers_link_layer_even_if_the_peer_runs_an_earlier_release(host):
-    fields = ("qp_number", "packet_sequence", "gid", "lid", "mtu", "reads")
+def test_target_chooses_a_port_with_the_peers_link_layer(host):
     for peer, expected in ((IB_PEER, FAST), (ROCE_PEER, [SLOW])):
         assert read_queue(asdict(peer)) == peer
         assert accept(host.ports, peer) in expected
-        assert accept(host.ports, read_queue({name: getattr(peer, name) for name in fields})) in expected
         with pytest.raises(ConfigError, match="link layer"):
             accept([port for port in host.ports if str(port) not in expected], peer)
 
@@ -207,10 +205,10 @@ class Fabric:
         return SimpleNamespace(address=partial(self._describe, adapter.port), connect=lambda *_: None, close=int, qp=None)
 
     def _greet(self, sock, hello, *_):
-        with self._receiver.accept(read_queue(asdict(hello.queue)), "p", "") as way:
+        with self._receiver.accept(read_queue(asdict(hello.queue)), "p") as way:
             self._route = hello.queue.port, str(way.adapter.port)
             rail = RailInfo(self._describe(way.adapter.port, way.gid), (0, 0, 1), ())
-        return SimpleNamespace(rail=rail, regions=(), addresses=None), []
+        return SimpleNamespace(rail=rail, regions=(), addresses=()), []
 
     def _write(self, pair, seconds, *_):
         if not self.reach(*self._route):

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
 from dataclasses import dataclass, field
 
 from kvferry.handoff import DataEndpoint
 from kvferry.transfer.verbs.address import MAX_TRIALS, PortAddress
 from kvferry.transfer.verbs.routes.table import RouteTable
-from kvferry.types import NodeAddress
 
 _MAX_PEERS = 2048
-_MAX_POOLS = 64
 
 
 @dataclass(eq=False)
@@ -25,7 +22,6 @@ class KnownPeer:
     Attributes:
         addresses: The ports and GIDs that the peer last reported, at the time ``listed_at``.
         num_changes: How often ``addresses`` has changed, so that a caller can tell that its own copy is stale.
-        without_surveys: The peer's pools that cannot test routes, because they run an earlier kvferry release.
         max_trials: The most routes to test in one handshake. It shrinks while the peer is too slow to respond.
         idle_state: A snapshot of the addresses and test results from the last time that no route needed a test.
         idle_until: No route needs a test before this time, as long as ``idle_state`` is still accurate.
@@ -39,7 +35,6 @@ class KnownPeer:
     max_trials: int = MAX_TRIALS
     idle_state: object = None
     idle_until: float = -math.inf
-    without_surveys: deque[NodeAddress] = field(default_factory=lambda: deque(maxlen=_MAX_POOLS))
 
 
 class KnownPeers:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.handoff import DataEndpoint
 from kvferry.transfer.protocol.sockets import close_all
 from kvferry.transfer.protocol.wire import Hello, Identity
@@ -108,7 +108,7 @@ class RouteSearch:
 
     @property
     def has_surveys(self) -> bool:
-        """Whether the peer is known to support route tests, which earlier releases do not."""
+        """Whether routes can be tested, which is so once the peer has listed its addresses."""
         return self._get_addresses() is not None
 
     def list_sources(self, ports: Sequence[Port]) -> list[Source]:
@@ -181,21 +181,10 @@ class RouteSearch:
             num_link_failures=max(queue.num_link_failures, num_failures),
         )
 
-    def record_addresses(self, addresses: tuple[PortAddress, ...] | None) -> None:
-        """Record the RDMA addresses that the peer listed in its handshake reply.
-
-        ``addresses`` is None if the peer runs an earlier kvferry release, which does not support RDMA reachability tests.
-        """
+    def record_addresses(self, addresses: tuple[PortAddress, ...]) -> None:
+        """Record the RDMA addresses that the peer listed in its handshake reply."""
         peer = self._peer
         with self._lock:
-            if addresses is None:
-                if self._target not in peer.without_surveys:
-                    peer.without_surveys.append(self._target)
-                return
-            # The peer has sent its RDMA addresses, which only kvferry versions that support connectivity tests do. So stop
-            # treating it as too old for those tests.
-            if self._target in peer.without_surveys:
-                peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()
             if self._addresses not in (None, addresses):
                 self._table.start_search(peer.listed_at)
@@ -219,7 +208,7 @@ class RouteSearch:
     def request_test(self, source: PortGid, destination: PortGid) -> None:
         """Schedule a test write from the local RDMA address ``source`` to the peer's ``destination``.
 
-        Do nothing if that route has worked recently, or if the peer's version does not support route tests.
+        Do nothing if that route has worked recently, or if the peer has not listed its addresses yet.
         """
         with self._lock:
             if self.has_surveys:
@@ -231,14 +220,8 @@ class RouteSearch:
         self.advance()
 
     def has_route(self) -> bool:
-        """Return whether to try an RDMA connection to the peer now, because some network path to it probably works.
-
-        If the peer does not support testing paths in advance, return whether another connection attempt is due.
-        """
-        now = self._clock.now()
+        """Return whether to try an RDMA connection to the peer now, because some network path to it probably works."""
         with self._lock:
-            if self._target in self._peer.without_surveys:
-                return any(self._table.is_redial_due(each.key, now) for each in self._adapters.list_addresses(self.peer_ip))
             return not self._table.is_searching or self._has_working_route()
 
     def is_dead(self, source: PortGid, destination: PortGid | None) -> bool:
@@ -316,8 +299,6 @@ class RouteSearch:
         return not source.is_proven, not (attempts.has_worked and attempts.num_failures == 1), source.failed_at
 
     def _get_addresses(self) -> tuple[PortAddress, ...] | None:
-        if self._target in self._peer.without_surveys:
-            return None
         return self._peer.addresses if self._addresses is None else self._addresses
 
     def _list_routes(self) -> list[Route]:
@@ -355,17 +336,13 @@ class RouteSearch:
 
         This sidecar's block pools share the results. Rounds for the same peer run one at a time, so that no test is duplicated.
         """
-        if self._adapters and self._target not in self._peer.without_surveys:
+        if self._adapters:
             self._job = SURVEYS.submit(self._peer, self._step, is_urgent=False, delay=delay)
 
     def _step(self) -> None:
         has_progressed = False
         try:
             has_progressed = self._survey()
-        except ProtocolError:
-            # The peer runs an earlier release that does not support route tests, so record that. Such a peer takes the test
-            # request for an ordinary RDMA handshake, and rejects it as malformed because it names no queue pair to connect to.
-            self.record_addresses(None)
         except (KvferryError, OSError) as error:
             log.debug("cannot survey the RDMA routes %s", shown(peer=self._target, error=error))
             self.stop()

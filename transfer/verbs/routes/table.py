@@ -25,11 +25,6 @@ _LIKELY_SHARE = 1 / 4
 
 The rest goes to the routes that were tested longest ago.
 """
-# The shortest pause between RDMA connection attempts to a peer whose kvferry version is too old for background connectivity
-# tests. Each failing attempt blocks one of the peer's handshake threads and logs a warning there.
-_MIN_REDIAL_SECONDS = 4.0
-_MAX_REDIAL_SECONDS = 120.0
-_MAX_KNOWN_REDIAL_SECONDS = 15.0
 
 
 class Outcome(NamedTuple):
@@ -142,16 +137,6 @@ class RouteTable:
         outcomes = [self.get_attempts(source), *self._routes.get(source, {}).values()]
         failed_at = max((each.tested_at for each in outcomes if each.num_failures), default=-math.inf)
         return failed_at if now - failed_at < _FORGET_SECONDS else -math.inf
-
-    def is_redial_due(self, source: PortGid, now: float) -> bool:
-        """Return whether the backoff after failed RDMA connections from the local port and GID ``source`` has expired.
-
-        This is used for peers that are not probed in the background, where only reconnecting can show that the network has
-        recovered.
-        """
-        attempts = self.get_attempts(source)
-        limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
-        return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
 
     def plan_survey(self, routes: Sequence[Route], now: float, max_trials: int = MAX_TRIALS) -> list[Route]:
         """Return up to ``max_trials`` routes (pairs of a local and a remote RDMA address) that are due for a connection test.
