@@ -35,9 +35,7 @@ SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, lo
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
 UNSTEADY += ("EntryTable.", "Selection.", "SparseContents.")
 # These fill and empty in turn. Their bounds have tests of their own.
-UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier", "CacheReplay._tree")
-# These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
-UNSTEADY += ("Adaptive._runs", "Tree.leaves")
+UNSTEADY += ("RecentHashes.", "CacheReplay._tree")
 
 
 def measure(roots):
