@@ -1,7 +1,7 @@
 """The four tests that tell a fault from rounding. Pure.
 
 Rounding starts small, grows with depth, spreads to all later layers and hardly changes a norm. Each test looks for a difference
-that breaks one of those patterns. ``kvferry bench audit`` measures the effect of the constants.
+that breaks one of those patterns. ``python -m tests.benchmarks audit`` measures the effect of the constants.
 
 Now and then, rounding sends a token to another expert or makes it an attention sink. Such a *diverged* token has wholly different
 KV from some layer on, at any precision, and is too rare for a few recomputations to show. The limits allow for it.

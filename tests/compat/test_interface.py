@@ -3,26 +3,20 @@
 import json
 import subprocess
 import sys
-import tomllib
 
 import pytest
 
 from kvferry import __version__
 from kvferry.cli import main
 from tests.compat import probe, python_api, routes, snapshots
+from tests.compat.breaks import BREAKS, assert_none
 
 SNAPSHOTS = [(release, name) for name in probe.SECTIONS for release in snapshots.list_releases(f"{name}.json")]
-BREAKS = tomllib.loads((routes.ROOT / "tests/compat/breaks.toml").read_text())
 
 
 @pytest.fixture(scope="module")
 def observed():
     return json.loads(subprocess.check_output([sys.executable, "-m", "tests.compat.probe"], cwd=routes.ROOT))
-
-
-def assert_none(problems):
-    if lines := [line for line in problems if not line.strip().startswith(tuple(BREAKS))]:
-        pytest.fail("\n".join(lines), pytrace=False)
 
 
 def find_broken_names(current):

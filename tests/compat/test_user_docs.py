@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.compat.test_interface import assert_none
+from tests.compat.breaks import assert_none
 from tests.support import released
 from tests.support.daemons import ROOT
 from tests.support.value_fleet import Process

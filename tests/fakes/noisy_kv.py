@@ -1,4 +1,4 @@
-"""Sketches with the noise that ``kvferry bench audit`` measures on a trained mixture of experts in FP8, at any size."""
+"""Sketches with the noise that ``benchmarks audit`` measures on a trained mixture of experts in FP8, at any size."""
 
 import numpy as np
 

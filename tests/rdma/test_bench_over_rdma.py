@@ -1,4 +1,4 @@
-"""`kvferry bench transfer` and `kvferry bench store` over a device of this machine."""
+"""`kvferry bench transfer` and `python -m tests.benchmarks store` over a device of this machine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_bench_runs_every_pattern_and_perftest() -> None:
 @pytest.mark.timeout(900)
 def test_bench_store_reads_prefixes_from_a_second_sidecar() -> None:
     """The benchmark fails unless the reader's metrics show that every block has arrived over RDMA."""
-    command = [sys.executable, "-m", "kvferry.cli", "bench", "store", "--json", "--paths=rdma", "--sizes=1MiB"]
+    command = [sys.executable, "-m", "tests.benchmarks", "store", "--json", "--paths=rdma", "--sizes=1MiB"]
     done = subprocess.run([*command, "--totals=2MiB,16MiB", "--rounds=1"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)

@@ -42,10 +42,10 @@ def test_every_flag_is_named_by_the_help_and_documented_on_its_page(tmp_path, ca
     generate([], tmp_path)
     common = (tmp_path / "reference/configuration.md").read_text()
     pages = "".join("\n" + page.read_text() for page in (tmp_path / "reference/commands").iterdir())
-    assert "## kvferry bench pool" not in pages
+    assert "## kvferry bench router" not in pages
     pages += (tmp_path / "contributing/benchmarks/commands.md").read_text()
     by_command = dict(section.split("\n", 1) for section in re.split(r"\n##? kvferry ", pages)[1:])
-    assert {"up", "daemon", "blocks", "blocks find", "bench vllm", "bench pool", "sim plan"} < set(by_command)
+    assert {"up", "daemon", "blocks", "blocks find", "bench vllm", "bench router", "sim plan"} < set(by_command)
     for command in by_command.keys() - {"bench", "sim"}:
         flags = set(re.findall(r"^  (--[\w-]+)", show(command, "--help-all"), re.MULTILINE))
         assert {"--log-level"} < flags <= set(re.findall(r"`(--[\w-]+)", common + by_command[command])), command

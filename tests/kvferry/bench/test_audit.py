@@ -1,12 +1,12 @@
-"""``kvferry bench audit``, on the model that needs no download."""
+"""``python -m tests.benchmarks audit``, on the model that needs no download."""
 
 import json
 
 import pytest
 import torch
 
-from kvferry.bench.audit.arithmetic import round_to_fp8
-from kvferry.cli import main
+from tests.benchmarks.audit.arithmetic import round_to_fp8
+from tests.benchmarks.runner import run_benchmark
 
 
 def test_fp8_is_rounded_as_torch_does():
@@ -16,7 +16,7 @@ def test_fp8_is_rounded_as_torch_does():
 
 @pytest.mark.extended
 def test_kv_audit_of_a_hybrid_model_has_no_false_alarm_and_misses_no_injected_fault(capsys):
-    assert main(["bench", "audit", "--model=random-hybrid", "--precision=fp8-kv", "--prompts=1", "--json"]) == 0
+    assert run_benchmark(["audit", "--model=random-hybrid", "--precision=fp8-kv", "--prompts=1", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["honest"] == {"right": 12}
     assert result["max_honest_error"] > 0.02

@@ -4,18 +4,18 @@ import sys
 
 import pytest
 
-from kvferry.bench.store.contenders import Kvferry
-from kvferry.cli import main
+from tests.benchmarks.runner import run_benchmark
+from tests.benchmarks.store.contenders import Kvferry
 
 pytestmark = pytest.mark.slow
 
-SMALL = ["bench", "store", "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--json"]
+SMALL = ["store", "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--json"]
 
 
 def test_store_benchmark_reports_put_and_get_throughput_for_each_compared_backend(capsys, monkeypatch):
     for name in ("KVFERRY_SOCKET_DIR", "KVFERRY_MOONCAKE_NAMESPACE"):  # The benchmark sets them.
         monkeypatch.setenv(name, "")
-    assert main([*SMALL, "--against=redis,kvferry-mooncake", "--all-calls", "--batch=16"]) == 0
+    assert run_benchmark([*SMALL, "--against=redis,kvferry-mooncake", "--all-calls", "--batch=16"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert [(row["op"], *row["gbps"]) for row in rows[:2]] == [
         (op, "kvferry", "redis", "kvferry-mooncake") for op in ("put", "get")
@@ -27,12 +27,10 @@ def test_store_benchmark_reports_put_and_get_throughput_for_each_compared_backen
 
 def test_store_benchmark_detects_lost_blocks(monkeypatch, capsys):
     monkeypatch.setattr(Kvferry, "put", lambda *_: None)
-    assert main(SMALL) == 1
+    assert run_benchmark(SMALL) == 1
     assert "kvferry returned other data" in capsys.readouterr().err
 
 
 def test_weights_benchmark_reports_each_method():
-    output = subprocess.check_output(
-        [sys.executable, "-m", "kvferry.cli", "bench", "weights", "--layers=1", "--rounds=1", "--json"]
-    )
+    output = subprocess.check_output([sys.executable, "-m", "tests.benchmarks", "weights", "--layers=1", "--rounds=1", "--json"])
     assert set(json.loads(output)["gbps"]) == {"gloo", "publish_weights", "fetch_weights", "open_weights"}

@@ -1,4 +1,4 @@
-"""``kvferry bench disk``: rows that can be read by scripts, and a folder that is left as it was."""
+"""``python -m tests.benchmarks disk``: rows that can be read by scripts, and a folder that is left as it was."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.cli import main
+from tests.benchmarks.runner import run_benchmark
 
 
 def test_disk_tier_reads_and_writes_are_measured_beside_raw_disk_io(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "disk", f"--disk-dir={tmp_path}", "--total=8MiB", "--rounds=2", "--index-blocks=500", "--json"]) == 0
+    assert run_benchmark(["disk", f"--disk-dir={tmp_path}", "--total=8MiB", "--rounds=2", "--index-blocks=500", "--json"]) == 0
     results = json.loads(capsys.readouterr().out)
     rows = results["rows"]
     index = results["index"]
@@ -30,5 +30,5 @@ def test_disk_tier_reads_and_writes_are_measured_beside_raw_disk_io(tmp_path: Pa
     ],
 )
 def test_invalid_benchmark_options_are_refused(arguments: list[str], why: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "disk", *arguments]) == 2
+    assert run_benchmark(["disk", *arguments]) == 2
     assert why in capsys.readouterr().err

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.bench.eviction.replay import clairvoyant_hits, pool_hits
-from kvferry.cli import main
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import Eviction
+from tests.benchmarks.eviction.replay import clairvoyant_hits, pool_hits
+from tests.benchmarks.runner import run_benchmark
 
 
 @given(
@@ -41,5 +41,5 @@ def test_empty_or_missing_trace_is_refused(
 ) -> None:
     if lines is not None:
         (tmp_path / "trace").write_text(lines)
-    assert main(["bench", "eviction", f"--trace={tmp_path / 'trace'}"]) == 2
+    assert run_benchmark(["eviction", f"--trace={tmp_path / 'trace'}"]) == 2
     assert what in capsys.readouterr().err

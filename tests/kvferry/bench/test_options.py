@@ -8,6 +8,7 @@ from kvferry.cli import main
 from kvferry.cli.benches import _BENCHES
 from kvferry.common.options import parse
 from kvferry.types import Path
+from tests.benchmarks.runner import BENCHMARKS
 
 
 @pytest.mark.parametrize(
@@ -31,7 +32,7 @@ from kvferry.types import Path
     ],
 )
 def test_benchmark_options_accept_unit_suffixes_mixed_case_and_comma_separated_lists(name, flag, field, value):
-    config = parse(_BENCHES[name].config, [flag], {"KVFERRY_TRACE": "trace"}, prog=name)
+    config = parse((_BENCHES | BENCHMARKS)[name].config, [flag], {"KVFERRY_TRACE": "trace"}, prog=name)
     assert getattr(config, field) == value
 
 

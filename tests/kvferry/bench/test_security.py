@@ -2,9 +2,9 @@ import json
 
 import pytest
 
-from kvferry import cli
-from kvferry.bench.security.cluster import Timing
-from kvferry.bench.security.command import summarize
+from tests.benchmarks.runner import run_benchmark
+from tests.benchmarks.security.cluster import Timing
+from tests.benchmarks.security.command import summarize
 
 
 def test_mtls_overhead_is_the_median_difference_between_paired_plaintext_and_secured_timings():
@@ -19,6 +19,6 @@ def test_mtls_overhead_is_the_median_difference_between_paired_plaintext_and_sec
 
 @pytest.mark.slow
 def test_security_benchmark_times_shared_memory_handoffs_under_mtls(capsys):
-    assert cli.main(["bench", "security", "--path=shm", "--tokens=32", "--requests=1", "--rounds=1", "--json"]) == 0
+    assert run_benchmark(["security", "--path=shm", "--tokens=32", "--requests=1", "--rounds=1", "--json"]) == 0
     first, second, _ = json.loads(capsys.readouterr().out)["rows"]
     assert 0 < first["secured"] < second["secured"]

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from kvferry.bench.store import contenders
+from tests.benchmarks.store import contenders
 
 
 @pytest.mark.parametrize(

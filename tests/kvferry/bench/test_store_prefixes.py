@@ -5,10 +5,11 @@ import json
 import pytest
 
 from kvferry.bench import validation
-from kvferry.bench.store.prefix_sources import Sidecars
 from kvferry.cli import main
 from kvferry.errors import InternalError
 from kvferry.kvstore.machine_memory import Available
+from tests.benchmarks.runner import run_benchmark
+from tests.benchmarks.store.prefix_sources import Sidecars
 
 
 @pytest.mark.slow
@@ -26,7 +27,7 @@ def test_prefixes_are_read_beside_a_socket_and_a_local_hit_is_not_accepted(capsy
                 check_path(sidecars)
 
     monkeypatch.setattr(Sidecars, "check_path", hit_locally_in_the_last_round)
-    assert main(["bench", "store", "--paths=tcp", "--sizes=64KiB", "--totals=1,200KiB", "--rounds=1", "--json"]) == 0
+    assert run_benchmark(["store", "--paths=tcp", "--sizes=64KiB", "--totals=1,200KiB", "--rounds=1", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert num_checks == 2
     assert [(row["path"], row["total_bytes"]) for row in rows] == [("tcp", 64 << 10), ("tcp", 256 << 10)]
@@ -34,7 +35,7 @@ def test_prefixes_are_read_beside_a_socket_and_a_local_hit_is_not_accepted(capsy
 
 
 def test_a_block_size_that_fits_no_layout_is_refused(capsys):
-    assert main(["bench", "store", "--paths=tcp", "--sizes=1000"]) != 0
+    assert run_benchmark(["store", "--paths=tcp", "--sizes=1000"]) != 0
     assert "multiples of 1KiB" in capsys.readouterr().err
 
 
@@ -49,7 +50,8 @@ def test_a_block_size_that_fits_no_layout_is_refused(capsys):
 )
 def test_run_is_refused_if_one_copy_of_its_data_fits_in_memory_but_not_all(command, hint, capsys, monkeypatch):
     monkeypatch.setattr(validation, "available_memory", lambda: Available(1 << 30, "the memory cgroup /pod"))
-    assert main(["bench", *command.split()]) == 2
+    status = run_benchmark(command.split()) if command.startswith("store") else main(["bench", *command.split()])
+    assert status == 2
     error = capsys.readouterr().err
     assert "the memory cgroup /pod allows 1.0 GiB" in error
     assert hint in error

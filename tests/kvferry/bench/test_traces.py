@@ -1,4 +1,4 @@
-"""``kvferry bench eviction`` reads a trace however it was saved, or names the file, the line and the cause."""
+"""``python -m tests.benchmarks eviction`` reads a trace however it was saved, or names the file, the line and the cause."""
 
 import bz2
 import gzip
@@ -7,7 +7,7 @@ import lzma
 
 import pytest
 
-from kvferry.cli import main
+from tests.benchmarks.runner import run_benchmark
 
 LINES = [
     '{"timestamp": 0, "hash_ids": [1, 2, 3], "user": "José"}\n',
@@ -85,7 +85,7 @@ def replay(tmp_path, capsys):
     def run(data, *, status=0, blocks=100):
         path = tmp_path / "requests.jsonl"
         path.write_bytes(data)
-        assert main(["bench", "eviction", f"--trace={path}", f"--blocks={blocks}", "--ttl=10", "--json"]) == status
+        assert run_benchmark(["eviction", f"--trace={path}", f"--blocks={blocks}", "--ttl=10", "--json"]) == status
         output = capsys.readouterr()
         return output.err if status else json.loads(output.out)
 

@@ -2,10 +2,10 @@
 
 import random
 
-from kvferry.bench.eviction.replay import pool_hits
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
 from kvferry.sim.traces import TraceRequest
+from tests.benchmarks.eviction.replay import pool_hits
 
 NUM_BLOCKS = 400
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.cli import main
+from tests.benchmarks.runner import run_benchmark
 
 TRACES = os.environ.get("KVFERRY_TEST_TRACES")
 
@@ -17,7 +17,7 @@ TRACES = os.environ.get("KVFERRY_TEST_TRACES")
 @pytest.mark.parametrize("name", [pytest.param("conversation", marks=pytest.mark.extended), "synthetic"])
 def test_policies_rank_as_documented_on_mooncake_traces(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     trace = Path(TRACES) / f"{name}_trace.jsonl"
-    assert main(["bench", "eviction", f"--trace={trace}", "--blocks=3000,10000", "--json"]) == 0
+    assert run_benchmark(["eviction", f"--trace={trace}", "--blocks=3000,10000", "--json"]) == 0
     rows = (results := json.loads(capsys.readouterr().out))["rows"]
     assert [each["predicted"] for each in results["predictions"]] == pytest.approx(
         [each["replayed"] for each in results["predictions"]], abs=0.03

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from kvferry.bench.eviction.replay import replay
-from kvferry.cli import main
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Eviction, Pin
+from tests.benchmarks.eviction.replay import replay
+from tests.benchmarks.runner import run_benchmark
 from tests.kvstore.eviction.sessions import count_hits, generate_sessions, make_keys, serve
 
 
@@ -61,8 +61,8 @@ def test_old_lookups_lose_their_weight_in_the_predicted_hit_ratio():
 def test_eviction_benchmark_reports_predicted_and_replayed_hit_ratios(tmp_path, capsys):
     lines = [json.dumps({"timestamp": 1000 * number, "hash_ids": [number % 12]}) for number in range(48)]
     (trace := tmp_path / "trace").write_text("\n".join(lines))
-    assert main(["bench", "eviction", f"--trace={trace}", "--blocks=8", "--json"]) == 0
+    assert run_benchmark(["eviction", f"--trace={trace}", "--blocks=8", "--json"]) == 0
     twice = json.loads(capsys.readouterr().out)["predictions"][1]
     assert twice == {"blocks": 8, "size_factor": 2, "predicted": pytest.approx(0.75, abs=0.05), "replayed": 0.75}
-    assert main(["bench", "eviction", f"--trace={trace}", "--blocks=8"]) == 0
+    assert run_benchmark(["eviction", f"--trace={trace}", "--blocks=8"]) == 0
     assert "predicted" in capsys.readouterr().out

@@ -15,8 +15,6 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvferry.bench.fleet import sidecars
-from kvferry.bench.fleet.engines import MockEngines
 from kvferry.bench.router.engine import HOST, listen
 from kvferry.bench.router.workload import MODEL
 from kvferry.clock import SystemClock
@@ -27,6 +25,8 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec import rpc
 from kvferry.router.app import Router
 from kvferry.router.fleet.instances import Pair
+from tests.benchmarks.fleet import sidecars
+from tests.benchmarks.fleet.engines import MockEngines
 from tests.fakes.miss_world import needs_core
 
 NUM_INSTANCES = 4

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvferry.bench.store import contenders
+from tests.benchmarks.store import contenders
 from tests.workers.mooncake.mooncake_calls import Model, compare
 
 

@@ -3,7 +3,7 @@
 import contextlib
 from unittest import mock
 
-from kvferry.bench.dashboard import paint
+from tests.benchmarks.dashboard import paint
 
 
 @contextlib.contextmanager

@@ -5,12 +5,12 @@ import json
 
 import pytest
 
-from kvferry.bench.objects import command
-from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.tiers import object_uploads, objects
 from kvferry.kvstore.objects import bucket, window
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
+from tests.benchmarks.objects import command
+from tests.benchmarks.objects.config import BenchObjectsConfig
 from tests.kvstore.daemon.tiers.object_rig import LAYOUT, W, copying
 
 

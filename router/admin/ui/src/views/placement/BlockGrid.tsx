@@ -8,7 +8,7 @@ import { useWidth } from "../../lib/useWidth";
 import { type Cell, decodeCells, describeCell, findCells, findMatch, formatSpan, type Palette } from "./cells";
 import { drawCells, fitGrid, type Grid } from "./draw";
 
-// `kvferry bench dashboard` reads this mark.
+// The dashboard benchmark reads this mark.
 const PAINT_MARK = "block-map-drawn";
 
 export interface Appearance {

@@ -1,4 +1,0 @@
-"""``kvferry bench audit``: how reliably the KV audit tells planted faults from rounding, and what it costs.
-
-Read ``command.py`` first.
-"""

@@ -1,4 +1,0 @@
-"""``kvferry bench weights``: weight distribution through the Python client and torch.distributed.
-
-Read ``command.py`` first.
-"""
