@@ -80,7 +80,7 @@ def test_usage_errors_do_not_echo_credentials(arguments, capsys):
 
 
 def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
-    benches = ("transfer", "reuse", "directory", "disk", "eviction")
+    benches = ("transfer", "reuse", "directory", "scale")
     for command in ("up", "demo", "doctor", "blocks", "router", "daemon", "worker", *(f"bench {bench}" for bench in benches)):
         with pytest.raises(SystemExit):
             main([*command.split(), "--help-all"])
@@ -93,7 +93,7 @@ def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str
 def test_bench_lists_its_benchmarks(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     shown = capsys.readouterr().out
-    assert all(f"\n  {bench} " in shown for bench in ("transfer", "reuse", "directory", "disk", "eviction"))
+    assert all(f"\n  {bench} " in shown for bench in ("transfer", "reuse", "directory", "scale"))
 
 
 @pytest.mark.slow
