@@ -11,7 +11,6 @@ import math
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from kvferry.errors import OverloadedError, VersionMismatchError, Where
@@ -33,10 +32,8 @@ from kvferry.kvstore.directory.redis_link import RedisLink, RedisRefusedError, S
 from kvferry.kvstore.directory.redis_nodes import (
     ANNOUNCE,
     ANNOUNCE_KEYS,
-    FIND_RELEASED,
     IS_COMPLETE,
     KEYS,
-    PROBE_KEYS,
     PRUNE,
     WITHDRAW,
     NodeMirror,
@@ -54,8 +51,7 @@ _SLOT_CHECK_SECONDS = 60.0
 # A report waits this long for the deletion of departed nodes' entries, which then goes on in the background.
 _CLEANUP_WAIT_SECONDS = 1.0
 
-# This script gives the node ARGV[1] the tag ARGV[2], of a sparse inventory if ARGV[3] is 1. Earlier releases remove a node from
-# `tags` but not from `sparse`, so that is done here.
+# This script gives the node ARGV[1] the tag ARGV[2], of a sparse inventory if ARGV[3] is 1.
 _BEGIN = (
     PRUNE
     + """
@@ -63,9 +59,6 @@ if redis.call('ZSCORE', expiry, ARGV[1]) then
   redis.call('HDEL', tags, ARGV[1])
   redis.call('HSET', tags, ARGV[1], ARGV[2])
   if ARGV[3] == '1' then redis.call('HSET', sparse, ARGV[1], ARGV[2]) end
-  for _, member in ipairs(redis.call('HKEYS', sparse)) do
-    if redis.call('HEXISTS', tags, member) == 0 then redis.call('HDEL', sparse, member) end
-  end
   tags_changed()
 end
 """
@@ -172,10 +165,8 @@ class RedisDirectory:
         """
         # This call also checks the format version of the data in Redis. The scripts that update block entries cannot do that,
         # because the version key is in another Redis Cluster slot.
-        [has_released_clients] = await self._run_and_refresh_tags([Script(FIND_RELEASED, PROBE_KEYS)])
-        digest = await self._apply(report)
-        has_released_nodes = len(self._tags.sparse) < len(self._tags.members)
-        return replace(digest, takes_sparse=True, has_released_readers=bool(has_released_clients) or has_released_nodes)
+        await self._run_and_refresh_tags([])
+        return await self._apply(report)
 
     async def _apply(self, report: InventoryReport) -> InventoryDigest:
         if report.anew or self._find_tag(report.address) is None:

@@ -175,7 +175,6 @@ class SyncOrderRequest(_message.Message):
     OWN_HORIZONS_FIELD_NUMBER: _builtins.int
     FLOOR_AGES_FIELD_NUMBER: _builtins.int
     LOG_ID_FIELD_NUMBER: _builtins.int
-    RELAYS_FIELD_NUMBER: _builtins.int
     IS_NEIGHBOR_FIELD_NUMBER: _builtins.int
     WANTS_ONLY_FLOORS_FIELD_NUMBER: _builtins.int
     WANTS_ALL_FIELD_NUMBER: _builtins.int
@@ -196,8 +195,6 @@ class SyncOrderRequest(_message.Message):
     """Before it responds, the receiver is to send what the sender lacks."""
     log_id: _builtins.int
     """When the sender's logs got their first change, or 0. This identifies them across restarts and changes of name."""
-    relays: _builtins.bool
-    """The sender passes every record on to its neighbors. Sidecars of 0.7 and earlier set none of the fields from here on."""
     is_neighbor: _builtins.bool
     """The sender has chosen the receiver as a neighbor, and wants every record from it."""
     wants_only_floors: _builtins.bool
@@ -248,7 +245,6 @@ class SyncOrderRequest(_message.Message):
         own_horizons: _abc.Iterable[_builtins.int] | None = ...,
         floor_ages: _abc.Iterable[_builtins.int] | None = ...,
         log_id: _builtins.int = ...,
-        relays: _builtins.bool = ...,
         is_neighbor: _builtins.bool = ...,
         wants_only_floors: _builtins.bool = ...,
         wants_all: _builtins.bool = ...,
@@ -260,7 +256,7 @@ class SyncOrderRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "gaps", b"gaps", "horizons", b"horizons", "is_complete", b"is_complete", "is_current", b"is_current", "is_neighbor", b"is_neighbor", "late", b"late", "log_id", b"log_id", "own_horizons", b"own_horizons", "puts", b"puts", "receiver", b"receiver", "relays", b"relays", "sender", b"sender", "wants_all", b"wants_all", "wants_news", b"wants_news", "wants_only_floors", b"wants_only_floors", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "gaps", b"gaps", "horizons", b"horizons", "is_complete", b"is_complete", "is_current", b"is_current", "is_neighbor", b"is_neighbor", "late", b"late", "log_id", b"log_id", "own_horizons", b"own_horizons", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "wants_all", b"wants_all", "wants_news", b"wants_news", "wants_only_floors", b"wants_only_floors", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -273,7 +269,6 @@ class SyncOrderResponse(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
-    RELAYS_FIELD_NUMBER: _builtins.int
     IS_NEIGHBOR_FIELD_NUMBER: _builtins.int
     IS_CURRENT_FIELD_NUMBER: _builtins.int
     CANNOT_CALL_FIELD_NUMBER: _builtins.int
@@ -283,9 +278,8 @@ class SyncOrderResponse(_message.Message):
     clock: _builtins.int
     has_more: _builtins.bool
     """The time was too short to send all news."""
-    relays: _builtins.bool
-    """These three mean the same as in the request, in the opposite direction."""
     is_neighbor: _builtins.bool
+    """These two mean the same as in the request, in the opposite direction."""
     is_current: _builtins.bool
     cannot_call: _builtins.bool
     """The receiver's latest call to the sender has failed."""
@@ -301,7 +295,6 @@ class SyncOrderResponse(_message.Message):
         incarnation: _builtins.str = ...,
         clock: _builtins.int = ...,
         has_more: _builtins.bool = ...,
-        relays: _builtins.bool = ...,
         is_neighbor: _builtins.bool = ...,
         is_current: _builtins.bool = ...,
         cannot_call: _builtins.bool = ...,
@@ -310,7 +303,7 @@ class SyncOrderResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "clock", b"clock", "floors_digest", b"floors_digest", "followed", b"followed", "has_more", b"has_more", "incarnation", b"incarnation", "is_current", b"is_current", "is_neighbor", b"is_neighbor", "relays", b"relays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "clock", b"clock", "floors_digest", b"floors_digest", "followed", b"followed", "has_more", b"has_more", "incarnation", b"incarnation", "is_current", b"is_current", "is_neighbor", b"is_neighbor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

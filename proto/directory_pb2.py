@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvferry.proto import types_pb2 as kvferry_dot_proto_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvferry/proto/directory.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"J\n\x0f\x41nnounceRequest\x12\"\n\x04node\x18\x01 \x01(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x13\n\x0bttl_seconds\x18\x02 \x01(\x01\"\x12\n\x10\x41nnounceResponse\";\n\x0fWithdrawRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\"\x12\n\x10WithdrawResponse\"#\n\x10ListNodesRequest\x12\x0f\n\x07version\x18\x01 \x01(\x06\"`\n\x11ListNodesResponse\x12#\n\x05nodes\x18\x01 \x03(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\x15\n\ris_incomplete\x18\x03 \x01(\x08\"\x84\x01\n\x16ReportInventoryRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06stored\x18\x02 \x03(\x0c\x12\x0f\n\x07removed\x18\x03 \x03(\x0c\x12\x0c\n\x04\x61new\x18\x04 \x01(\x08\x12\x11\n\tis_sparse\x18\x05 \x01(\x08\"j\n\x17ReportInventoryResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0b\n\x03xor\x18\x02 \x01(\x07\x12\x14\n\x0ctakes_sparse\x18\x03 \x01(\x08\x12\x1c\n\x14has_released_readers\x18\x04 \x01(\x08\"*\n\rLocateRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0b\n\x03key\x18\x02 \x01(\t\"7\n\x0eLocateResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"#\n\x13LocateInTurnRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"=\n\x14LocateInTurnResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"V\n\x07Replica\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06\x62locks\x18\x02 \x01(\r\x12\x11\n\tis_sparse\x18\x03 \x01(\x08\"!\n\x11LocateEachRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"<\n\x12LocateEachResponse\x12&\n\x07holders\x18\x01 \x03(\x0b\x32\x15.kvferry.v1.KeyHolder\"C\n\tKeyHolder\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x32\xab\x04\n\x10\x44irectoryService\x12\x45\n\x08\x41nnounce\x12\x1b.kvferry.v1.AnnounceRequest\x1a\x1c.kvferry.v1.AnnounceResponse\x12\x45\n\x08Withdraw\x12\x1b.kvferry.v1.WithdrawRequest\x1a\x1c.kvferry.v1.WithdrawResponse\x12H\n\tListNodes\x12\x1c.kvferry.v1.ListNodesRequest\x1a\x1d.kvferry.v1.ListNodesResponse\x12Z\n\x0fReportInventory\x12\".kvferry.v1.ReportInventoryRequest\x1a#.kvferry.v1.ReportInventoryResponse\x12?\n\x06Locate\x12\x19.kvferry.v1.LocateRequest\x1a\x1a.kvferry.v1.LocateResponse\x12U\n\x0cLocateInTurn\x12\x1f.kvferry.v1.LocateInTurnRequest\x1a .kvferry.v1.LocateInTurnResponse(\x01\x30\x01\x12K\n\nLocateEach\x12\x1d.kvferry.v1.LocateEachRequest\x1a\x1e.kvferry.v1.LocateEachResponseB\"\n\nkvferry.v1Z\x14kvferry/v1;kvferryv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvferry/proto/directory.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"J\n\x0f\x41nnounceRequest\x12\"\n\x04node\x18\x01 \x01(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x13\n\x0bttl_seconds\x18\x02 \x01(\x01\"\x12\n\x10\x41nnounceResponse\";\n\x0fWithdrawRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\"\x12\n\x10WithdrawResponse\"#\n\x10ListNodesRequest\x12\x0f\n\x07version\x18\x01 \x01(\x06\"`\n\x11ListNodesResponse\x12#\n\x05nodes\x18\x01 \x03(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\x15\n\ris_incomplete\x18\x03 \x01(\x08\"\x84\x01\n\x16ReportInventoryRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06stored\x18\x02 \x03(\x0c\x12\x0f\n\x07removed\x18\x03 \x03(\x0c\x12\x0c\n\x04\x61new\x18\x04 \x01(\x08\x12\x11\n\tis_sparse\x18\x05 \x01(\x08\"B\n\x17ReportInventoryResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0b\n\x03xor\x18\x02 \x01(\x07J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"*\n\rLocateRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0b\n\x03key\x18\x02 \x01(\t\"7\n\x0eLocateResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"#\n\x13LocateInTurnRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"=\n\x14LocateInTurnResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"V\n\x07Replica\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06\x62locks\x18\x02 \x01(\r\x12\x11\n\tis_sparse\x18\x03 \x01(\x08\"!\n\x11LocateEachRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"<\n\x12LocateEachResponse\x12&\n\x07holders\x18\x01 \x03(\x0b\x32\x15.kvferry.v1.KeyHolder\"C\n\tKeyHolder\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x32\xab\x04\n\x10\x44irectoryService\x12\x45\n\x08\x41nnounce\x12\x1b.kvferry.v1.AnnounceRequest\x1a\x1c.kvferry.v1.AnnounceResponse\x12\x45\n\x08Withdraw\x12\x1b.kvferry.v1.WithdrawRequest\x1a\x1c.kvferry.v1.WithdrawResponse\x12H\n\tListNodes\x12\x1c.kvferry.v1.ListNodesRequest\x1a\x1d.kvferry.v1.ListNodesResponse\x12Z\n\x0fReportInventory\x12\".kvferry.v1.ReportInventoryRequest\x1a#.kvferry.v1.ReportInventoryResponse\x12?\n\x06Locate\x12\x19.kvferry.v1.LocateRequest\x1a\x1a.kvferry.v1.LocateResponse\x12U\n\x0cLocateInTurn\x12\x1f.kvferry.v1.LocateInTurnRequest\x1a .kvferry.v1.LocateInTurnResponse(\x01\x30\x01\x12K\n\nLocateEach\x12\x1d.kvferry.v1.LocateEachRequest\x1a\x1e.kvferry.v1.LocateEachResponseB\"\n\nkvferry.v1Z\x14kvferry/v1;kvferryv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,23 +48,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPORTINVENTORYREQUEST']._serialized_start=385
   _globals['_REPORTINVENTORYREQUEST']._serialized_end=517
   _globals['_REPORTINVENTORYRESPONSE']._serialized_start=519
-  _globals['_REPORTINVENTORYRESPONSE']._serialized_end=625
-  _globals['_LOCATEREQUEST']._serialized_start=627
-  _globals['_LOCATEREQUEST']._serialized_end=669
-  _globals['_LOCATERESPONSE']._serialized_start=671
-  _globals['_LOCATERESPONSE']._serialized_end=726
-  _globals['_LOCATEINTURNREQUEST']._serialized_start=728
-  _globals['_LOCATEINTURNREQUEST']._serialized_end=763
-  _globals['_LOCATEINTURNRESPONSE']._serialized_start=765
-  _globals['_LOCATEINTURNRESPONSE']._serialized_end=826
-  _globals['_REPLICA']._serialized_start=828
-  _globals['_REPLICA']._serialized_end=914
-  _globals['_LOCATEEACHREQUEST']._serialized_start=916
-  _globals['_LOCATEEACHREQUEST']._serialized_end=949
-  _globals['_LOCATEEACHRESPONSE']._serialized_start=951
-  _globals['_LOCATEEACHRESPONSE']._serialized_end=1011
-  _globals['_KEYHOLDER']._serialized_start=1013
-  _globals['_KEYHOLDER']._serialized_end=1080
-  _globals['_DIRECTORYSERVICE']._serialized_start=1083
-  _globals['_DIRECTORYSERVICE']._serialized_end=1638
+  _globals['_REPORTINVENTORYRESPONSE']._serialized_end=585
+  _globals['_LOCATEREQUEST']._serialized_start=587
+  _globals['_LOCATEREQUEST']._serialized_end=629
+  _globals['_LOCATERESPONSE']._serialized_start=631
+  _globals['_LOCATERESPONSE']._serialized_end=686
+  _globals['_LOCATEINTURNREQUEST']._serialized_start=688
+  _globals['_LOCATEINTURNREQUEST']._serialized_end=723
+  _globals['_LOCATEINTURNRESPONSE']._serialized_start=725
+  _globals['_LOCATEINTURNRESPONSE']._serialized_end=786
+  _globals['_REPLICA']._serialized_start=788
+  _globals['_REPLICA']._serialized_end=874
+  _globals['_LOCATEEACHREQUEST']._serialized_start=876
+  _globals['_LOCATEEACHREQUEST']._serialized_end=909
+  _globals['_LOCATEEACHRESPONSE']._serialized_start=911
+  _globals['_LOCATEEACHRESPONSE']._serialized_end=971
+  _globals['_KEYHOLDER']._serialized_start=973
+  _globals['_KEYHOLDER']._serialized_end=1040
+  _globals['_DIRECTORYSERVICE']._serialized_start=1043
+  _globals['_DIRECTORYSERVICE']._serialized_end=1598
 # @@protoc_insertion_point(module_scope)

@@ -120,7 +120,7 @@ class ListNodesResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """Changes whenever an entry does. It is never 0, except in releases up to 0.7."""
+    """Changes whenever an entry does. It is never 0."""
     is_incomplete: _builtins.bool
     """The directory was empty less than an announcement's TTL ago, so running nodes may be missing."""
     @_builtins.property
@@ -154,7 +154,7 @@ class ReportInventoryRequest(_message.Message):
     anew: _builtins.bool
     """Full resync: discard the node's earlier reports."""
     is_sparse: _builtins.bool
-    """The node may report only some keys of each prefix, and answers peers' calls of FindBlocks. Set since release 0.8."""
+    """The node may report only some keys of each prefix, and answers peers' calls of FindBlocks."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -186,26 +186,18 @@ class ReportInventoryResponse(_message.Message):
 
     BLOCKS_FIELD_NUMBER: _builtins.int
     XOR_FIELD_NUMBER: _builtins.int
-    TAKES_SPARSE_FIELD_NUMBER: _builtins.int
-    HAS_RELEASED_READERS_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
     xor: _builtins.int
     """Exclusive or of the first four bytes of all keys, little-endian."""
-    takes_sparse: _builtins.bool
-    """The directory finds prefixes of which only some keys were reported."""
-    has_released_readers: _builtins.bool
-    """A sidecar of release 0.7 or earlier uses the directory, and needs every key."""
     def __init__(
         self,
         *,
         blocks: _builtins.int = ...,
         xor: _builtins.int = ...,
-        takes_sparse: _builtins.bool = ...,
-        has_released_readers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "has_released_readers", b"has_released_readers", "takes_sparse", b"takes_sparse", "xor", b"xor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "xor", b"xor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 import math
 
 from kvferry.common.backoff import double_delay
-from kvferry.kvstore.directory.placements import InventoryDigest
 
-# Every key is reported for this long after the last reader of an earlier release has left, so that its restart causes no resync.
-_LINGER_SECONDS = 30.0
 # A pool that a full directory has refused tries its older keys again after a delay, which doubles up to the maximum.
 _FIRST_RETRY_SECONDS = 2.0
 _MAX_RETRY_SECONDS = 300.0
@@ -25,8 +22,6 @@ class Coverage:
 
     def __init__(self) -> None:
         self.has_unrelated_keys = False
-        self._takes_sparse = True
-        self._released_until = -math.inf
         self._refusal = ""
         self._retry_seconds = 0.0
         self._retry_at = -math.inf
@@ -37,21 +32,16 @@ class Coverage:
 
     def is_sparse(self, now: float) -> bool:
         """Return whether to report only a few keys of each prefix. That is also the first remedy for a full directory."""
-        return self._takes_sparse and (now < self._sparse_until or not self._wants_all(now))
+        return now < self._sparse_until or not self.has_unrelated_keys
 
     def may_retry(self, now: float) -> bool:
         """Return whether to report the keys again for which the directory had no room."""
         return now >= self._retry_at
 
-    def note_response(self, digest: InventoryDigest, now: float) -> None:
-        self._takes_sparse = digest.takes_sparse
-        if digest.has_released_readers:
-            self._released_until = now + _LINGER_SECONDS
-
     def note_success(self, now: float, *, is_complete: bool) -> None:
         """Record that the directory agrees with the pool. ``is_complete`` says that no key is left to report or withheld."""
         self._failing_since = math.inf
-        if is_complete and not (now < self._sparse_until and self._wants_all(now)):
+        if is_complete and not (now < self._sparse_until and self.has_unrelated_keys):
             self._refusal = ""
             self._retry_seconds = 0.0
 
@@ -74,6 +64,3 @@ class Coverage:
     def explain(self, now: float) -> str:
         """Return why the directory lacks some of the pool's blocks, or an empty string."""
         return self._failure if now - self._failing_since >= _FAILING_SECONDS else self._refusal
-
-    def _wants_all(self, now: float) -> bool:
-        return self.has_unrelated_keys or now < self._released_until

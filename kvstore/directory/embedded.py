@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Protocol
 
 from kvferry.clock import Clock
@@ -56,7 +56,7 @@ class Directory(Protocol):
         """
 
     async def locate_each(self, keys: Sequence[BlockKey]) -> tuple[Holder, ...]:
-        """Return the registered nodes that have reported any of ``keys``. A router up to release 0.6 raises ProtocolError."""
+        """Return the registered nodes that have reported any of ``keys``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +122,7 @@ class EmbeddedDirectory:
         self._forget_expired()
         if report.stored:  # Stale entries are thus freed faster than new ones arrive.
             self._placements.give_back()
-        digest = self._placements.report(report) if report.address in self._entries else NOTHING
-        return replace(digest, takes_sparse=True, has_released_readers=self._placements.has_released_nodes)
+        return self._placements.report(report) if report.address in self._entries else NOTHING
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         self._forget_expired()

@@ -73,7 +73,7 @@ class InventoryReport:
     """The keys that a node has stored and removed since its last report. No key is in both lists.
 
     ``anew`` starts a full resync, which discards the node's earlier reports. ``is_sparse`` says that the node may report only
-    some keys of each prefix. It is the same in all of a node's reports, and false up to release 0.7.
+    some keys of each prefix. It is the same in all of a node's reports.
     """
 
     address: NodeAddress
@@ -85,17 +85,10 @@ class InventoryReport:
 
 @dataclass(frozen=True, slots=True)
 class InventoryDigest:
-    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`.
-
-    Attributes:
-        takes_sparse: Whether the directory finds prefixes of which only some keys were reported.
-        has_released_readers: Whether a sidecar or router of release 0.7 or earlier uses the directory, and needs every key.
-    """
+    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`."""
 
     blocks: int
     xor: int
-    takes_sparse: bool = field(default=False, compare=False)
-    has_released_readers: bool = field(default=False, compare=False)
 
 
 NOTHING = InventoryDigest(0, 0)
@@ -190,11 +183,6 @@ class Placements:
         self._num_stale: dict[int, int] = {}  # The entries that each invalidated inventory still has, by its tag.
         self._num_valid = 0
         self._next_tag = 0
-
-    @property
-    def has_released_nodes(self) -> bool:
-        """Whether a node of release 0.7 or earlier has an inventory. Every node that reads from peers has one."""
-        return len(self._sparse) < len(self._valid)
 
     def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply the keys that a node has stored and removed, and return the new digest of all its keys. O(keys in the report).

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, RedisRefusedError, Script
-from kvferry.kvstore.directory.redis_nodes import PROBE_KEYS, READER_KEYS
+from kvferry.kvstore.directory.redis_nodes import READER_KEYS
 from kvferry.kvstore.directory.redis_placements import HASH_TAGS
 
 _SCRATCH_NAMES = (b"string", b"hash", b"set", b"stream")
@@ -77,7 +77,7 @@ async def find_limitations(link: RedisLink) -> list[Limitation]:
 
     Raises PeerUnavailableError if Redis does not respond.
     """
-    scripts = [Script(_TRY_COMMANDS, (*_name_scratch_keys(b"{kvferry}"), *READER_KEYS, *PROBE_KEYS, *_ROUTER_KEYS))]
+    scripts = [Script(_TRY_COMMANDS, (*_name_scratch_keys(b"{kvferry}"), *READER_KEYS, *_ROUTER_KEYS))]
     scripts += [Script(_TRY_COMMANDS, _name_scratch_keys(tag)) for tag in HASH_TAGS]
     try:
         results = await link.run(scripts)

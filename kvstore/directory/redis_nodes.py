@@ -3,9 +3,7 @@
 One hash holds the announcements as JSON, and a sorted set holds their expiry times. A stream names each node that has joined,
 changed or left. A reader whose last entry is no longer in the stream, as after a loss of data, reads all nodes again.
 
-Nodes of earlier kvferry releases do not write to the stream. While any are listed, a Lua script detects their changes by
-comparing their announcements with saved copies, and logs them in the stream for all readers. The scripts read the time from the
-Redis server, so clocks of different machines are never compared.
+The scripts read the time from the Redis server, so clocks of different machines are never compared.
 """
 
 from __future__ import annotations
@@ -38,21 +36,16 @@ KEYS = (
     "{kvferry}:inventories:version",
     "{kvferry}:format",
     "{kvferry}:nodes:changes",
-    "{kvferry}:nodes:logged",
     "{kvferry}:inventories:sparse",
 )
-READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
-PROBE_KEYS = (*KEYS, "{kvferry}:released", "{kvferry}:released:probed")
+READER_KEYS = (*KEYS, "{kvferry}:epoch")
 ANNOUNCE_KEYS = (*KEYS, "{kvferry}:nodes:incomplete")
-_PROBE = "released?"
 
 # This Lua code removes expired nodes, and runs at the start of every script that accesses the node list. If Redis holds a data
 # format other than version 1 (the default), it only returns that version. No other script result is an integer. Each expiry must
-# be published in the Redis stream `changes`, which clients follow. Earlier kvferry releases that share this Redis remove expired
-# nodes without publishing that. To catch those expiries too, the expiry times are duplicated in the sorted set `logged`, which
-# earlier releases do not touch. The member with the expiry time 0 is no node; see FIND_RELEASED.
+# be published in the Redis stream `changes`, which clients follow.
 PRUNE = """
-local nodes, expiry, tags, tags_version, format_key, changes, logged, sparse = unpack(KEYS)
+local nodes, expiry, tags, tags_version, format_key, changes, sparse = unpack(KEYS)
 local format = redis.call('GET', format_key)
 if format and format ~= '1' then return tonumber(format) or 0 end
 local time = redis.call('TIME')
@@ -62,19 +55,14 @@ local function log(member)
   redis.call('XADD', changes, 'MAXLEN', '~', 4096, '*', time[2], member)
   redis.call('EXPIRE', changes, 86400)
 end
-local function untrack(member)
-  redis.call('ZREM', logged, member)
-  log(member)
-end
 local function forget(member)
   redis.call('HDEL', nodes, member)
   redis.call('ZREM', expiry, member)
   if redis.call('HDEL', tags, member) == 1 then tags_changed() end
   redis.call('HDEL', sparse, member)
-  untrack(member)
+  log(member)
 end
-for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '(0', now)) do forget(member) end
-for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
+for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
 """
 # This script registers or renews a node, and returns a true value if the node is new. When Redis is out of memory, it checks only
 # a script's first write, and allows it if it is a deletion. So the script removes the node's expiry time before it sets the new
@@ -84,9 +72,8 @@ ANNOUNCE = (
     + """
 local member, text, expires = ARGV[1], ARGV[2], now + ARGV[3]
 local is_new = redis.call('ZREM', expiry, member) == 0
-if is_new and redis.call('ZCARD', logged) == 0 then redis.call('SET', KEYS[9], '', 'PX', math.max(1, ARGV[3])) end
+if is_new and redis.call('ZCARD', expiry) == 0 then redis.call('SET', KEYS[8], '', 'PX', math.max(1, ARGV[3])) end
 redis.call('ZADD', expiry, expires, member)
-redis.call('ZADD', logged, expires, member)
 if is_new or redis.call('HGET', nodes, member) ~= text then
   redis.call('HSET', nodes, member, text)
   log(member)
@@ -94,23 +81,8 @@ end
 return is_new and 'new'
 """
 )
-IS_COMPLETE = PRUNE + "return redis.call('ZCARD', logged) > 0 and redis.call('EXISTS', KEYS[9]) == 0 and 'complete'"
+IS_COMPLETE = PRUNE + "return redis.call('ZCARD', expiry) > 0 and redis.call('EXISTS', KEYS[8]) == 0 and 'complete'"
 WITHDRAW = PRUNE + "forget(ARGV[1])"
-# This script returns whether a client of release 0.7 or earlier uses this Redis. Their routers announce nothing, but each of
-# their calls removes all expired members. So the script adds one that only they remove, and checks once a second whether it is
-# gone. That must happen three times, at most 30 s apart, so that a single command or a loss of data does not count.
-FIND_RELEASED = (
-    PRUNE
-    + f"""
-local released, probed = unpack(KEYS, 9)
-redis.call('ZREM', logged, '')
-if redis.call('SET', probed, '', 'NX', 'PX', 1000) and redis.call('ZADD', expiry, 0, '{_PROBE}') == 1 then
-  redis.call('HINCRBY', released, 'count', 1)
-  redis.call('EXPIRE', released, 30)
-end
-return tonumber(redis.call('HGET', released, 'count') or 0) >= 3 and 'found'
-"""
-)
 # This Lua script lists the nodes whose directory entries have changed since a client's cursor. The cursor identifies the last
 # change that the client has seen, by its Redis stream ID and the microseconds of its timestamp. The script returns an ID that
 # changes when Redis loses its data (the epoch), the new cursor, whether all nodes are listed, and the list. The script's first
@@ -120,37 +92,13 @@ return tonumber(redis.call('HGET', released, 'count') or 0) >= 3 and 'found'
 _LIST_CHANGES = (
     PRUNE
     + """
-local epoch, copies, compared = unpack(KEYS, 9)
-redis.call('ZREM', logged, '')
+local epoch = KEYS[8]
+redis.call('ZREM', expiry, '')
 redis.call('SET', epoch, time[1] .. ' ' .. time[2], 'NX', 'EX', 86400)
-local num_nodes = redis.call('ZCARD', expiry) - #redis.call('ZRANGEBYSCORE', expiry, 0, 0)
-local has_silent_nodes = num_nodes ~= redis.call('ZCARD', logged) or redis.call('EXISTS', copies) == 1
-if has_silent_nodes and (num_nodes < 100 or redis.call('SET', compared, '', 'NX', 'PX', math.floor(num_nodes / 10))) then
-  local is_silent = {}
-  local members = redis.call('ZRANGEBYSCORE', expiry, '(0', '+inf')
-  for _, member in ipairs(members) do is_silent[member] = true end
-  for _, member in ipairs(redis.call('ZRANGE', logged, 0, -1)) do
-    if not is_silent[member] then untrack(member) end
-    is_silent[member] = nil
-  end
-  for _, member in ipairs(members) do
-    local text = is_silent[member] and (redis.call('HGET', nodes, member) or '')
-    if text and text ~= redis.call('HGET', copies, member) then
-      redis.call('HSET', copies, member, text)
-      log(member)
-    end
-  end
-  for _, member in ipairs(redis.call('HKEYS', copies)) do
-    if not is_silent[member] then
-      redis.call('HDEL', copies, member)
-      log(member)
-    end
-  end
-end
 if redis.call('XLEN', changes) == 0 then log('') end
 local last = redis.call('XRANGE', changes, ARGV[1], ARGV[1])[1]
 local is_known = last and last[2][1] == ARGV[2]
-local members = is_known and {} or redis.call('ZRANGEBYSCORE', expiry, '(0', '+inf')
+local members = is_known and {} or redis.call('ZRANGE', expiry, 0, -1)
 if is_known then
   local entries = redis.call('XRANGE', changes, ARGV[1], '+')
   for i = 2, #entries do members[i - 1] = entries[i][2][2] end
@@ -161,22 +109,14 @@ return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1
 )
 # This script returns the epoch (an ID that changes when Redis loses its data), and then each requested node's announcement, or
 # nil if the node is not listed.
-#
-# Nodes of earlier kvferry releases do not log changes to their announcements. The script _LIST_CHANGES detects those by comparing
-# each announcement with a saved copy, so it would miss a change from A to B and back. A client that had read B would then keep B
-# forever. To prevent that, this script marks the saved copy as "outdated" whenever it returns something different.
 _READ = (
     PRUNE
     + """
-local epoch, copies = unpack(KEYS, 9)
-redis.call('ZREM', logged, '')
+local epoch = KEYS[8]
+redis.call('ZREM', expiry, '')
 local found = {redis.call('GET', epoch) or ''}
 for i, member in ipairs(ARGV) do
-  local text = redis.call('ZSCORE', expiry, member) and (redis.call('HGET', nodes, member) or '')
-  if not redis.call('ZSCORE', logged, member) and text ~= redis.call('HGET', copies, member) then
-    redis.call('HSET', copies, member, 'outdated')
-  end
-  found[i + 1] = text
+  found[i + 1] = redis.call('ZSCORE', expiry, member) and (redis.call('HGET', nodes, member) or '')
 end
 return found
 """
@@ -231,7 +171,6 @@ class NodeMirror:
         [result] = await self._run(Script(_LIST_CHANGES, READER_KEYS, self._cursor))
         self.epoch, self._cursor, is_complete, members = result
         self._outdated.update(dict.fromkeys(members))
-        self._outdated.pop(_PROBE.encode(), None)  # Earlier releases log its removal.
         if is_complete:
             self._outdated.update(dict.fromkeys(self._text_hashes))
         while page := list(islice(self._outdated, _NODES_PER_PAGE)):

@@ -65,7 +65,6 @@ class ChangeLog:
         index: The entries and the hash buckets, with which the native core does :meth:`find`.
         end: The position of the next change.
         own_end: The position after this sidecar's newest change.
-        own_start: The position after this sidecar's newest overwritten change.
         own_latest: The timestamp of this sidecar's newest change.
         loaded_end: The position after the changes that were loaded from files.
         horizon: The timestamp of the newest overwritten change. The log may be incomplete up to this time.
@@ -78,7 +77,6 @@ class ChangeLog:
     def __init__(self, capacity: int) -> None:
         self.end = 1
         self.own_end = 1
-        self.own_start = 1
         self.own_latest = 0
         self.loaded_end = 1
         self.horizon = 0
@@ -181,7 +179,6 @@ class ChangeLog:
         return self._entries[positions[:max_rows] % self.capacity, :ROW_WORDS], end
 
     def _forget_own(self, position: int, stamp: int) -> None:
-        self.own_start = position + 1
         self.own_horizon = max(self.own_horizon, stamp)
         self.fleet_horizon = max(self.fleet_horizon, stamp)
 

@@ -26,7 +26,6 @@ class OrderUpdate:
     own_horizons: tuple[int, ...] = ()
     floor_ages: tuple[int, ...] = ()
     log_id: int = 0
-    relays: bool = False
     is_neighbor: bool = False
     wants_only_floors: bool = False
     wants_all: bool = False
@@ -42,7 +41,6 @@ class OrderReceipt:
     incarnation: str
     clock: int
     has_more: bool = False
-    relays: bool = False
     is_neighbor: bool = False
     is_current: bool = False
     cannot_call: bool = False

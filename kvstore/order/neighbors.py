@@ -15,9 +15,6 @@ from enum import Enum, auto
 
 import xxhash
 
-# Sidecars of 0.5 to 0.7 expect every record from this many sidecars before them, in case its author dies before it reaches them.
-_NUM_RELEASED_RELAYS = 3
-
 
 class Health(Enum):
     """What a sidecar knows about a peer's ability to pass records on."""
@@ -25,7 +22,6 @@ class Health(Enum):
     WORKING = auto()
     UNKNOWN = auto()
     FAILING = auto()
-    RELEASED = auto()  # It runs 0.5 to 0.7, which passes records on too slowly for a large fleet.
 
 
 class Rings:
@@ -74,13 +70,10 @@ def _walk(following: Iterable[str], get_health: Callable[[str], Health]) -> Iter
     """
     num_passed = 0
     num_unknown = 0
-    num_released = 0
     for control in following:
         health = get_health(control)
-        num_released += health is Health.RELEASED
-        if health is not Health.RELEASED or num_released <= _NUM_RELEASED_RELAYS:
-            yield control
+        yield control
         num_unknown += health is Health.UNKNOWN
-        num_passed += health in (Health.FAILING, Health.RELEASED)
+        num_passed += health is Health.FAILING
         if health is Health.WORKING or num_unknown > num_passed:
             return

@@ -7,7 +7,6 @@ no other, and it reports no error but a timeout: the caller then makes the unary
 from __future__ import annotations
 
 import asyncio
-import math
 from typing import Any, Generic, TypeVar
 
 import grpc
@@ -23,9 +22,6 @@ from kvferry.proto.codec.rpc import STREAM_SECONDS, Rpc
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-# If a server's refusal overtakes the first write, gRPC can report the failed write instead, as an internal error.
-_REFUSALS = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.INTERNAL)
-
 
 class CallStream(Generic[Q, A]):
     """The client of ``method``, which answers each message of its stream in turn. Closing ``channel`` ends it."""
@@ -35,12 +31,11 @@ class CallStream(Generic[Q, A]):
         self._method = method
         self._stream: Any = None
         self._is_busy = False
-        self._refused_until = -math.inf
 
     async def try_call(self, request: Q, seconds: float, peer: str) -> A | None:
         """Return the response, or None if the caller must make the unary call. Raises DeadlineExceededError."""
         # A trace context travels in a call's metadata, which a stream has only once.
-        if self._is_busy or asyncio.get_running_loop().time() < self._refused_until or tracing.get_headers():
+        if self._is_busy or tracing.get_headers():
             return None
         message = append_digest(self._method.request.write(request).SerializeToString())
         response = None
@@ -58,18 +53,14 @@ class CallStream(Generic[Q, A]):
 
     async def _exchange(self, message: bytes) -> A | None:
         wire = self._method.response
-        is_new = self._stream is None or self._stream.done()
         try:
-            if is_new:
+            if self._stream is None or self._stream.done():
                 self._stream = self._channel.stream_stream(self._method.path)(timeout=STREAM_SECONDS)
             await self._stream.write(message)
             raw = await self._stream.read()
             if isinstance(raw, bytes):
                 return wire.read(wire.message.FromString(strip_digest(raw, self._method.method, "")))
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            if is_new and await self._stream.code() in _REFUSALS:  # The server runs an earlier release, for now.
-                self._refused_until = asyncio.get_running_loop().time() + STREAM_SECONDS
-        except (grpc.aio.BaseError, ChecksumMismatchError, DecodeError, ValueError):
+        except (grpc.aio.BaseError, asyncio.InvalidStateError, ChecksumMismatchError, DecodeError, ValueError):
             return None
         except asyncio.CancelledError:  # gRPC also raises this when the channel is closed.
             if is_caller_cancelled():

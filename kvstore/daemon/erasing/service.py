@@ -155,7 +155,7 @@ class OrderService:
         if (floor := order.floors.get(scope)) is None:
             raise NotFoundError("the sidecar has no record of this erase", why="it has restarted", hint="Repeat the erase.")
         peers = self.exchange.peers.values()
-        present = {peer.name for peer in peers if not peer.error or peer.is_released}
+        present = {peer.name for peer in peers if not peer.error}
         absent = sorted({peer.name for peer in peers} - present - {self._name})
         tiers = tuple(report(floor) for report in order.reporters)
         if why := self.storage.describe_unsaved_floors():
@@ -253,7 +253,7 @@ class OrderService:
         version = self.order.floors.version
         while True:
             left = [peer for peer in exchange.peers.values() if peer.sent.floors_version < version and _may_have_values(peer)]
-            if (not listing_error and all(peer.is_released for peer in left)) or loop.time() > deadline:
+            if not (listing_error or left) or loop.time() > deadline:
                 break
             await exchange.send_to(left)
             if listing_error or any(peer.error for peer in left):
@@ -261,8 +261,7 @@ class OrderService:
                 listing_error = await exchange.refresh_all_peers()
         problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
         for peer in left:
-            state = "runs an earlier release" if peer.is_released else "does not respond"
-            problems.append(f"the sidecar {peer.name} {state}, and may still serve its copies to its own clients")
+            problems.append(f"the sidecar {peer.name} does not respond, and may still serve its copies to its own clients")
         return problems
 
 

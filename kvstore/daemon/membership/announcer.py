@@ -124,7 +124,7 @@ class Reporter:
     """Reports a pool's stored blocks to the directory. ``content()`` returns them, or None until a worker has set the pool up.
 
     An unreachable directory is logged once and retried indefinitely. All blocks are reported again if the pool changes its model
-    or layout, if the directory's digest of the pool's keys differs from the local one, or if readers need more or fewer keys.
+    or layout, if the directory's digest of the pool's keys differs from the local one, or if it needs more or fewer keys.
 
     The blocks of ``pending_writes`` are reported while they are still being copied, and withdrawn if the write fails.
     """
@@ -300,7 +300,6 @@ class Reporter:
         if self._is_failing:
             log.info("inventory reporting resumed")
         self._is_failing = False
-        self._coverage.note_response(digest, now())
         if contents.inventory.confirm(report, digest):
             if now() - self._mismatch_at >= CHECK_SECONDS or _is_complete(contents):
                 self._coverage.note_success(now(), is_complete=_is_complete(contents))

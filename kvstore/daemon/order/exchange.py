@@ -4,7 +4,7 @@ A *change* records the put or delete of one key, and a *floor* records a bulk er
 exchange clock readings.
 
 A sidecar passes every record that it knows to a few neighbors, in batches, so its cost per put does not depend on the size of the
-fleet. Sidecars of 0.5 to 0.7 also get each change directly from its author. The cluster directory only helps to find peers.
+fleet. The cluster directory only helps to find peers.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _SLICE_NODES = 256
 # Calls to many peers start at this rate, a few at a time. All at once, they would stall the event loop and time out.
 _CALLS_PER_SECOND = 400
 _CALLS_AT_ONCE = 4
-# The calls that one round makes to others than working neighbors, such as retries and those to sidecars of 0.5 to 0.7.
+# The calls that one round makes to others than working neighbors, such as retries.
 _MAX_OTHER_CALLS = 64
 # A starting sidecar asks this many peers on each side in each ring for their floors.
 _NUM_ASKED_EACH_WAY = 3
@@ -164,8 +164,6 @@ class Exchange:
             if peer.pools:
                 peer.seen_at = now
             peer.note_listing(pools.get(peer, []), now)
-            if peer.is_released and all(info.address.incarnation != peer.incarnation for info in peer.pools):
-                peer.error = None
             if now - peer.seen_at > _FORGET_SECONDS:
                 self.peers.forget(peer)
         return ""
@@ -198,7 +196,7 @@ class Exchange:
         Also fetch the records of ``wants_news`` that this sidecar lacks. A failure is stored in that peer's ``error`` attribute.
         """
         async with asyncio.TaskGroup() as group:
-            for index, peer in enumerate([peer for peer in peers if not peer.is_released]):
+            for index, peer in enumerate(list(peers)):
                 await wait_for_turn(index)
                 group.create_task(self._send(peer, share, wants_news))
 
@@ -257,7 +255,6 @@ class Exchange:
             self._address.incarnation,
             order.clock.stamp(),
             has_more,
-            relays=True,
             is_neighbor=peer.is_chosen,
             is_current=self._is_current and not self._lacks_floors(peer) and not peer.sent.lacks_changes(order, Share.ALL),
             cannot_call=peer.error is not None,
@@ -331,10 +328,9 @@ class Exchange:
             return None
         peer = self._ensure_peer(control, info.sidecar or info.address.node)
         # The directory lists another incarnation (the random ID of a sidecar process) than the peer last reported. Either the
-        # peer has restarted, perhaps with another release, or the entry is stale. Contact the peer again to find out.
+        # peer has restarted, or the entry is stale. Contact the peer again to find out.
         if info.address.incarnation != peer.incarnation:
             peer.is_met = False
-            peer.relays = None
         return peer
 
     def _ensure_peer(self, control: str, name: str) -> Peer:
@@ -348,7 +344,6 @@ class Exchange:
         After a restart, all records of puts, deletes and bulk deletions are sent to that peer again.
         """
         peer.retry_at = 0.0
-        peer.relays = message.relays
         peer.has_chosen = message.is_neighbor
         if message.is_current:
             peer.current_at = self._current_at = self._now()
@@ -378,9 +373,9 @@ class Exchange:
         neighbors: list[Peer] = []
         others: list[Peer] = []
         for peer in self.peers.values():
-            if peer.relays and not (peer.is_chosen or peer.has_chosen or peer.error):
+            if not (peer.is_chosen or peer.has_chosen or peer.error):
                 continue
-            if peer.num_senders or peer.retry_at > now or peer.is_released:
+            if peer.num_senders or peer.retry_at > now:
                 continue
             if self._has_news(peer) or self._needs_check(peer, now):
                 (neighbors if peer.share is Share.ALL and not peer.error else others).append(peer)
@@ -398,7 +393,7 @@ class Exchange:
         """Return whether to call a peer only to learn whether it can be reached."""
         if peer.error:
             return peer.is_chosen or bool(peer.pools)
-        return peer.is_chosen and peer.relays is not False and now - peer.responded_at >= HEARTBEAT_SECONDS
+        return peer.is_chosen and now - peer.responded_at >= HEARTBEAT_SECONDS
 
     def _has_news(self, peer: Peer) -> bool:
         sent = peer.sent if peer.is_met else Sent()
@@ -411,9 +406,7 @@ class Exchange:
 
     def _may_have_missed(self, peer: Peer) -> bool:
         """Return whether this sidecar's logs have overwritten a change of its own that ``peer`` may not have received."""
-        if peer.relays:
-            return any(log.own_horizon > stamp for log, stamp in zip(self._order.logs, peer.followed, strict=False))
-        return any(log.own_start > end for log, end in zip(self._order.logs, peer.sent.own_ends, strict=True))
+        return any(log.own_horizon > stamp for log, stamp in zip(self._order.logs, peer.followed, strict=False))
 
     async def _send_in_background(self, peer: Peer) -> None:
         await self._send(peer, None)
@@ -458,7 +451,7 @@ class Exchange:
         """
         order = self._order
         sent = peer.sent
-        header = OrderUpdate(self._address, self.control, peer.name, order.clock.stamp(), relays=True, is_neighbor=peer.is_chosen)
+        header = OrderUpdate(self._address, self.control, peer.name, order.clock.stamp(), is_neighbor=peer.is_chosen)
         page = read_page(order, sent, share, header)
         # The peer needs the difference between the clocks to correct the timestamps of erases. So until it has all of those,
         # this sidecar neither asks for its news nor adopts its clock.
@@ -478,7 +471,7 @@ class Exchange:
         peer.cannot_call = receipt.cannot_call
         peer.followed = receipt.followed
         sent.merge(page.sent)
-        if receipt.relays and receipt.floors_digest == order.floors.digest:
+        if receipt.floors_digest == order.floors.digest:
             peer.sent.floors_version = order.floors.version
         if page.has_all_floors:
             order.clock.observe(receipt.clock)

@@ -425,10 +425,9 @@ class Gate:
             return True
         weights = self.state.last_generation.store.weights
         for floor in self.order.floors:
-            # If the blocks' tenant (namespace) is unknown, assume that an erase of any tenant covers them. Sidecars of earlier
-            # releases do not send the tenant when they migrate or replicate blocks.
+            # If the blocks' tenant (namespace) is unknown, assume that an erase of any tenant covers them.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
-                why = "it is unreachable or runs an earlier release, so it has not applied an erase"
+                why = "it is unreachable, so it has not applied an erase"
                 raise PeerUnavailableError(
                     "the peer may still hold erased blocks", where=Where(peer=str(source.address)), why=why
                 )

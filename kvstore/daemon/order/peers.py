@@ -6,7 +6,7 @@ import math
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.order.updates import Sent, Share
 from kvferry.kvstore.order.holders import may_share_values
@@ -37,7 +37,6 @@ class Peer:
         has_departed: Whether a delete has found it neither responding nor in the directory.
         error: Why the last RPC to it failed, if it did.
         is_met: Whether its current process has responded.
-        relays: Whether it passes every record on, as releases after 0.7 do. None if that is unknown.
         is_chosen: Whether this sidecar has chosen it as a neighbor.
         has_chosen: Whether it has chosen this sidecar as a neighbor.
         cannot_call: Whether it has said that its calls to this sidecar fail.
@@ -61,7 +60,6 @@ class Peer:
     failing_since: float = 0.0
     retry_at: float = 0.0
     is_met: bool = False
-    relays: bool | None = None
     is_chosen: bool = False
     has_chosen: bool = False
     cannot_call: bool = False
@@ -72,16 +70,9 @@ class Peer:
     gaps: list[int] = field(default_factory=lambda: [0, 0])
 
     @property
-    def is_released(self) -> bool:
-        """Whether the peer runs 0.4 or earlier, which lacks the SyncOrder RPC."""
-        return isinstance(self.error, ProtocolError)
-
-    @property
     def share(self) -> Share:
-        """The records that the peer expects from this sidecar. One of 0.5 to 0.7 expects every change from its author."""
-        if self.is_chosen or self.has_chosen:
-            return Share.ALL
-        return Share.FLOORS if self.relays else Share.OWN
+        """The records that the peer expects from this sidecar."""
+        return Share.ALL if self.is_chosen or self.has_chosen else Share.FLOORS
 
     @property
     def is_gone(self) -> bool:
@@ -111,8 +102,6 @@ class Peer:
     def judge_health(self, now: float) -> Health:
         if self.error or self.cannot_call:
             return Health.FAILING
-        if self.relays is False:
-            return Health.RELEASED
         return Health.WORKING if now - self.responded_at < 2 * HEARTBEAT_SECONDS else Health.UNKNOWN
 
     def note_failure(self, error: KvferryError, now: float) -> None:
@@ -124,8 +113,6 @@ class Peer:
         if self.share is Share.FLOORS:  # Its neighbors will bring it up to date.
             pause = max(pause, now - self.failing_since)
         self.retry_at = now + min(max(_RETRY_SECONDS, pause), _MAX_RETRY_SECONDS)
-        if self.is_released and self.pools:
-            self.incarnation = self.pools[-1].address.incarnation
 
 
 class Peers(dict[str, Peer]):

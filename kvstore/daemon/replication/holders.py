@@ -29,18 +29,13 @@ async def locate_more(directory: Directory, keys: Sequence[BlockKey], num_stored
     indices = choose_lookup(keys, num_stored)
     found = []
     guesses = []
-    is_exact = True
     for replica in await directory.locate([keys[index] for index in indices]):
         num_found = min(replica.blocks, len(indices))
         length = indices[num_found - 1] + 1
         if length > num_stored:
             found.append(Replica(replica.address, length, replica.is_sparse))
-            is_exact &= replica.is_sparse or num_found == len(indices) or indices[num_found] == length
         elif replica.is_sparse:
             guesses.append(Replica(replica.address, num_stored, is_sparse=True))
-    if not is_exact:  # A holder of an earlier release cannot be asked, but the directory has all of its keys.
-        replicas = await directory.locate(keys[num_stored:])
-        found = [Replica(each.address, num_stored + each.blocks, each.is_sparse) for each in replicas]
     return found + guesses if len(guesses) <= max_guesses else found
 
 

@@ -15,7 +15,7 @@ from random import Random
 
 from kvferry.common.logs import shown
 from kvferry.common.protocol.restores import PEER_READ_SECONDS, RESTORE_SECONDS
-from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, ProtocolError, StaleGrantError
+from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
 from kvferry.kvstore.daemon.handoff.pulls import StorePull
@@ -141,24 +141,16 @@ class PeerReader:
                 break
         return stored
 
-    async def find_holders(self, keys: Sequence[BlockKey]) -> list[tuple[NodeInfo, Sequence[BlockKey]]] | None:
-        """Return each usable peer that has any of ``keys`` with those that it has, best peer first.
-
-        Return None if the directory runs an earlier release, which can only look up chains.
-        """
+    async def find_holders(self, keys: Sequence[BlockKey]) -> list[tuple[NodeInfo, Sequence[BlockKey]]]:
+        """Return each usable peer that has any of ``keys`` with those that it has, best peer first."""
         held: dict[NodeAddress, Sequence[BlockKey]] = {}
-        is_supported = True
 
         async def locate() -> list[Replica]:
-            nonlocal is_supported
-            try:
-                held.update((each.address, each.keys) for each in await self.directory.locate_each(keys))
-            except ProtocolError:
-                is_supported = False
+            held.update((each.address, each.keys) for each in await self.directory.locate_each(keys))
             return [Replica(address, len(found)) for address, found in held.items()]
 
         sources = await self._find_sources(self._describe(), locate, is_patient=True) if self.state.lifecycle.takes_work else []
-        return [(info, held[info.address]) for info, _ in sources] if is_supported else None
+        return [(info, held[info.address]) for info, _ in sources]
 
     def note_failure(self, peer: NodeInfo, keys: Sequence[BlockKey], error: KvferryError) -> None:
         """Skip a peer for a while, because it has not delivered ``keys``."""

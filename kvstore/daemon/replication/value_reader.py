@@ -4,7 +4,7 @@ The reader must reserve blocks before the source can send, but only the source k
 of one size. So once two batches have had such values, the reader reserves blocks for that size, and needs one round trip.
 Otherwise, or if its guess is wrong, the source's first answer only lists the keys, and a second pull brings them.
 
-The restorer reads what this leaves out, one value at a time: values on a disk, stale copies, and those of older peers.
+The restorer reads what this leaves out, one value at a time: values on a disk, and stale copies.
 """
 
 from __future__ import annotations
@@ -56,8 +56,6 @@ class ValueReader:
     async def bring(self, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> list[BlockKey]:
         """Cache up to ``max_blocks`` of values from the peer that has the most of them. Return the heads that no peer has."""
         holders = await self.peers.find_holders(heads)
-        if holders is None:
-            return []
         if holders:
             peer, held = holders[0]
             try:

@@ -21,7 +21,6 @@ from kvferry.clock import ManualClock
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica, redis_placements
-from kvferry.kvstore.directory.node_json import node_to_json
 from kvferry.kvstore.directory.redis_link import Script
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.node import NodeInfo
@@ -230,20 +229,11 @@ async def _reports(kind: str, rigs: Callable[[str], Rig], steps: list[Step]) -> 
             assert set(await clients[step.asks].locate(CHAIN[:20])) == located(known, CHAIN[:20])
 
 
-# What the scripts of releases without a log of changes do.
-NODE_KEYS = ("{kvferry}:nodes", "{kvferry}:nodes:expiry")
-OLD_ANNOUNCE = "redis.call('HSET', KEYS[1], ARGV[1], ARGV[2]) redis.call('ZADD', KEYS[2], 1e15, ARGV[1])"
-OLD_FORGET = "redis.call('HDEL', KEYS[1], ARGV[1]) redis.call('ZREM', KEYS[2], ARGV[1])"
 in_redis = pytest.mark.parametrize("kind", RIGS, indirect=True)
 
 
 def read_stat(rig: Rig, name: str) -> int:
     return sum(server.ask("INFO", "stats")[name] for server in rig.data)
-
-
-async def run_as_earlier_release(fresh: Opened, script: str, info: NodeInfo) -> None:
-    member = f"{info.address.node}:{info.address.incarnation}"
-    await fresh.other._link.run([Script(script, NODE_KEYS, (member, node_to_json(info)))])
 
 
 async def reclaim_orphans(fresh: Opened) -> None:
@@ -286,13 +276,13 @@ async def test_concurrent_node_announcements_share_a_round_trip_but_can_be_cance
 
 
 @in_redis
-async def test_node_listing_stays_correct_with_mixed_releases_and_data_loss(
+async def test_node_listing_stays_correct_through_data_loss(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], run_seed: int
 ) -> None:
     random = Random(run_seed)
     expected: dict[str, NodeInfo] = {}
     for _ in range(300):
-        name = random.choice(("new1", "new2", "new3", "old1", "old2"))
+        name = random.choice("abcde")
         info = replace(node(name), draining=random.random() < 0.5)
         [step] = random.choices(("announce", "leave", "expire", "list", "trim", "flush"), (10, 3, 3, 8, 1, 1))
         if step == "list":
@@ -305,12 +295,10 @@ async def test_node_listing_stays_correct_with_mixed_releases_and_data_loss(
             await fresh.other._link.run([Script("redis.call('XTRIM', KEYS[1], 'MAXLEN', 1)", ("{kvferry}:nodes:changes",))])
         elif step == "announce":
             expected[name] = info
-            await (run_as_earlier_release(fresh, OLD_ANNOUNCE, info) if "old" in name else fresh.other.announce(info, 600))
+            await fresh.other.announce(info, 600)
         else:
             expected.pop(name, None)
-            if "new" in name:
-                await (fresh.other.withdraw(info.address) if step == "leave" else fresh.other.announce(info, 0))
-            await run_as_earlier_release(fresh, OLD_FORGET, info)
+            await (fresh.other.withdraw(info.address) if step == "leave" else fresh.other.announce(info, 0))
 
 
 @in_redis

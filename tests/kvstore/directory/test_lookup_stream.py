@@ -90,12 +90,6 @@ async def test_server_ends_an_old_stream(tmp_path, monkeypatch):
         assert rig.calls == {"Locate": 1}
 
 
-async def test_router_of_an_earlier_release_is_offered_the_stream_once(tmp_path):
-    async with serve(tmp_path, [api.LOCATE]) as rig:
-        assert [await rig.count(each) for each in (1, 2, 5)] == [1, 2, 5]
-        assert len(rig.refusals) == 1
-
-
 async def test_stream_that_outlives_its_server_logs_no_error(tmp_path, caplog):
     """On a busy host, a server can stop before gRPC has cancelled the handlers of its open streams."""
     has_started = asyncio.Event()

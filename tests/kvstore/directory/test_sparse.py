@@ -2,7 +2,6 @@
 
 import shutil
 from contextlib import ExitStack
-from dataclasses import replace
 from random import Random
 from unittest.mock import patch
 
@@ -137,14 +136,6 @@ async def test_holder_of_a_few_more_blocks_is_suggested_unless_many_hold_the_sam
     assert not await locate_more(embedded, PLAIN[:15], 10, max_guesses=2)
 
 
-async def test_long_match_of_a_released_holder_is_exact(directory):
-    keys = draw_keys(0, 900)
-    old = node("old")
-    await directory.announce(old, 60)
-    await directory.report(InventoryReport(old.address, tuple(keys[:777])))
-    assert await locate_more(directory, keys, 5, 0) == [Replica(old.address, 777)]
-
-
 @pytest.mark.parametrize("seed", range(4))
 async def test_directory_follows_evictions_disk_writes_and_overflowing_journals(embedded, seed, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 64)
@@ -164,49 +155,6 @@ async def test_directory_follows_evictions_disk_writes_and_overflowing_journals(
             assert needed <= set(await list_reported(embedded, chain)) <= stored
 
 
-async def test_every_key_is_reported_while_a_released_sidecar_is_listed(directory):
-    holder = await Holder("a", directory, 64).join()
-    holder.store(PLAIN[:20])
-    await holder.run()
-    old = node("old")
-    await directory.announce(old, 60)
-    await directory.report(InventoryReport(old.address))
-    await holder.run(12)
-    assert await list_reported(directory, PLAIN) == PLAIN[:20]
-    await directory.withdraw(old.address)
-    await holder.run(42)
-    assert await list_reported(directory, PLAIN) == [PLAIN[0], PLAIN[19]]
-
-
-async def test_directory_of_an_earlier_release_gets_every_key(embedded):
-    async def report_as_released(report):
-        return embedded._placements.report(replace(report, is_sparse=False))
-
-    holder = await Holder("a", embedded, 64).join()
-    holder.store(PLAIN[:20])
-    with patch.object(embedded, "report", report_as_released):
-        await holder.run(3)
-    assert await embedded.locate(PLAIN[:15]) == (Replica(holder.address, 15),)
-
-
-async def test_client_of_an_earlier_release_is_noticed_in_redis_unless_it_calls_only_once(in_redis, server, caplog):
-    redis = server.data[0]
-    holder = await Holder("a", in_redis, 64).join()
-
-    async def probe(*, after_released_call):
-        if after_released_call:
-            redis.ask("ZREMRANGEBYSCORE", "{kvferry}:nodes:expiry", "-inf", 1)
-            redis.ask("XADD", "{kvferry}:nodes:changes", "*", "1", "released?")
-        redis.ask("DEL", "{kvferry}:released:probed")
-        digest = await in_redis.report(InventoryReport(holder.address, is_sparse=True))
-        assert await in_redis.nodes() == (holder.info,)
-        return digest.has_released_readers
-
-    assert [await probe(after_released_call=each) for each in (False, True, False, False, True)] == [False] * 4 + [True]
-    assert 0 < redis.ask("TTL", "{kvferry}:released") <= 30
-    assert not caplog.records
-
-
 async def test_full_directory_takes_new_prefixes_is_named_and_is_refilled_once_it_has_room(embedded, monkeypatch):
     holder = await Holder("a", embedded, 4000).join()
     chains = [draw_keys(number, 100) for number in range(30)]
@@ -221,17 +169,6 @@ async def test_full_directory_takes_new_prefixes_is_named_and_is_refilled_once_i
     assert not await holder.run(300)
     for chain in chains:
         assert await embedded.locate(chain) == (Replica(holder.address, 100),)
-
-
-async def test_directory_that_cannot_take_every_key_for_a_released_sidecar_gets_the_anchors(embedded, monkeypatch):
-    monkeypatch.setattr(placements, "_MAX_PLACEMENTS", 50)
-    old = node("old")
-    await embedded.announce(old, 60)
-    await embedded.report(InventoryReport(old.address))
-    holder = await Holder("a", embedded, 400).join()
-    holder.store(keys := draw_keys(0, 400))
-    assert "directory is full" in await holder.run(20)
-    assert await embedded.locate(keys) == (Replica(holder.address, 400),)
 
 
 async def test_resync_into_a_full_directory_keeps_the_newest_prefix(embedded, monkeypatch):

@@ -3,12 +3,9 @@
 import argparse
 import logging
 import sys
-import tempfile
 from contextlib import nullcontext
-from pathlib import Path
 from random import SystemRandom
 
-from tests.sim.order.fleet import load_release
 from tests.sim.order.planted import PLANTED, plant
 from tests.sim.order.world import World, draw_plan
 
@@ -20,12 +17,10 @@ def main():
     parser.add_argument("--plant", choices=PLANTED, help="plant a bug, and stop at the first seed that fails")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
-    with tempfile.TemporaryDirectory() as directory:
-        release = load_release(Path(directory))
     num_failed = 0
     with plant(options.plant) if options.plant else nullcontext():
         for seed in range(options.first, options.first + options.seeds):
-            world = World(draw_plan(seed, has_release=True), release).run()
+            world = World(draw_plan(seed)).run()
             if world.violations:
                 num_failed += 1
                 print(world.plan, *world.violations[:3], sep="\n  ")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import runpy
 import shutil
 import tempfile
 from collections import Counter, defaultdict
@@ -16,38 +15,16 @@ from unittest import mock
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.erasing import service
 from kvferry.kvstore.daemon.order import state, storage
-from kvferry.kvstore.order.changes import ChangeLog, find_latest
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress
 from tests.sim.control_net import ControlNet
 from tests.sim.faults import NONE
 from tests.sim.loop import Life, Process, SimClock, SimLoop, current
-from tests.support import released
 
 _EPOCH = 1_800_000_000 * 10**9
 _TTL_SECONDS = 5.0
 _IDLE_SECONDS = 120.0
-_CURRENT = {"Order": state.Order, "Exchange": service.Exchange}
-
-
-def load_release(directory):
-    """Return the classes that hold and exchange the records in release 0.7. They run on today's logs, files and messages."""
-    released.extract(directory, "97bb76ba", "kvstore/daemon/order")
-    folder = directory / "kvstore/daemon/order"
-    return {name: runpy.run_path(str(folder / file))[name] for name, file in (("Order", "state.py"), ("Exchange", "exchange.py"))}
-
-
-def _find_each(log, heads):
-    """The release's code calls this method of today's logs."""
-    return find_latest([log], heads)
-
-
-class _SavedState(storage.SavedState):
-    """A sidecar of the release saves its state as that release does."""
-
-    def __init__(self, **fields):
-        super().__init__(**fields, has_watermarks=not current().is_released)
 
 
 class Network(ControlNet):
@@ -110,17 +87,15 @@ class Sidecar:
     def is_running(self):
         return self.process.life is Life.RUNNING
 
-    def start(self, *, classes=None, uses_values=True):
-        """Start a life, with the ``classes`` of a release if given. ``ready`` finishes when it would begin to serve."""
+    def start(self, *, uses_values=True):
+        """Start a life. ``ready`` finishes when it would begin to serve."""
         fleet = self._fleet
         self.uses_values = uses_values
-        self.is_released = classes is not None
         self.listed_at = fleet.loop.time() + fleet.directory.lag_seconds
         self.process = Process(self.name, fleet.loop)
-        self.process.is_released = self.is_released
         address = NodeAddress(self.name, str(next(fleet.numbers)))
         self.entry = SimpleNamespace(address=address, control=f"{self.name}:1", sidecar="", worker=None)
-        self.process.context.run(self._open, classes or _CURRENT)
+        self.process.context.run(self._open)
         self.process.start(self.service.run())
         self.ready = self.process.start(self.service.exchange.wait_until_current(for_values=uses_values))
 
@@ -140,20 +115,16 @@ class Sidecar:
         order.record(order.deletes if is_delete else order.puts, [(head, stamp)], next(order.origins))
         return stamp
 
-    def _open(self, classes):
+    def _open(self):
         fleet = self._fleet
         disk = self._folder / "disk"
         disk.mkdir(parents=True, exist_ok=True)
         clock = SimClock(fleet.loop)
-        with mock.patch.dict(classes["Order"].__init__.__globals__, _LOG_CAPACITY=fleet.log_capacity, time=fleet.clocks):
-            self.order = classes["Order"](clock)
+        with mock.patch.dict(state.Order.__init__.__globals__, _LOG_CAPACITY=fleet.log_capacity, time=fleet.clocks):
+            self.order = state.Order(clock)
         channels = Channels(clock, _IDLE_SECONDS)
-        with mock.patch.object(service, "Exchange", classes["Exchange"]):
-            self.service = service.OrderService(self.order, self.entry.address, fleet.directory, channels, self._folder, disk)
+        self.service = service.OrderService(self.order, self.entry.address, fleet.directory, channels, self._folder, disk)
         self.order.storage.adopt([disk])
-        if self.is_released:
-            self.order.upgraded_at = 0
-            self.order.storage.write_recent = self.order.storage.recent.add  # The released Order knows it by that name.
         self.service.exchange.control = self.entry.control
         fleet.net.listen(self.process, self.entry.control, [[(api.SYNC_ORDER, self._serve)]])
 
@@ -202,6 +173,4 @@ class Fleet:
             stack.callback(shutil.rmtree, self.root)
             stack.enter_context(mock.patch.object(rpc, "connect", self.net.connect))
             stack.enter_context(mock.patch.object(storage, "time", self.clocks))
-            stack.enter_context(mock.patch.object(storage, "SavedState", _SavedState))
-            stack.enter_context(mock.patch.object(ChangeLog, "find_each", _find_each, create=True))
             yield

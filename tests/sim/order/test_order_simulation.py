@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from tests.sim.order.fleet import Fleet, load_release
+from tests.sim.order.fleet import Fleet
 from tests.sim.order.planted import PLANTED, plant
 from tests.sim.order.world import World, draw_plan
 
@@ -15,12 +15,7 @@ _WARM_UP_SECONDS = 7
 _SECONDS = 3
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return load_release(tmp_path_factory.mktemp("release"))
-
-
-def measure_cost(num_sidecars, classes=None):
+def measure_cost(num_sidecars):
     """Let each sidecar's client put one value a second. Return the most channels and calls a second that any sidecar has."""
     fleet = Fleet(Random(0))
     stamps = {}
@@ -32,7 +27,7 @@ def measure_cost(num_sidecars, classes=None):
             await asyncio.sleep(1 / num_sidecars)
 
     async def measure():
-        sidecars = [fleet.add(classes=classes) for _ in range(num_sidecars)]
+        sidecars = [fleet.add() for _ in range(num_sidecars)]
         await asyncio.wait([each.ready for each in sidecars])
         await put_for(_WARM_UP_SECONDS)
         fleet.net.num_calls.clear()
@@ -54,14 +49,9 @@ def test_sidecar_has_four_connections_and_uses_each_four_times_a_second_however_
     assert calls_per_second <= 4 * 4 + 2
 
 
-@pytest.mark.extended
-def test_sidecar_of_the_last_release_calls_every_peer(release):
-    assert measure_cost(16, release)[0] == 15
-
-
 @pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 40))])
-def test_records_reach_every_sidecar_in_random_scenarios(seed, release):
-    violations = World(draw_plan(seed, has_release=True), release).run().violations
+def test_records_reach_every_sidecar_in_random_scenarios(seed):
+    violations = World(draw_plan(seed)).run().violations
     assert not violations, f"replay it with `python -m tests.sim.order --first={seed} --seeds=1`"
 
 
@@ -70,5 +60,5 @@ def test_records_reach_every_sidecar_in_random_scenarios(seed, release):
 @pytest.mark.parametrize("name", PLANTED)
 def test_order_simulation_finds_a_planted_bug(name):
     with plant(name):
-        violations = (World(draw_plan(seed, has_release=False)).run().violations for seed in range(200))
+        violations = (World(draw_plan(seed)).run().violations for seed in range(200))
         assert any(re.match(PLANTED[name][-1], found[0]) for found in violations if found)

@@ -27,15 +27,13 @@ class Plan:
     num_sidecars: int
     num_rounds: int
     writing: str
-    released_share: float
     kv_only_share: float
     lag_seconds: float
     faults: tuple[str, ...]
 
 
-def draw_plan(seed, *, has_release):
+def draw_plan(seed):
     random = Random(f"order {seed}")
-    released_share = random.choice((0.0, 0.0, 0.2, 0.8))
     writing = random.choice(("few", "few", "steady", "floods", "floods"))
     faults = random.sample(_FAULTS, random.choice((1, 1, 2, 3)))
     if writing == "floods" and random.random() < 0.7:  # Both sides of a partition can forget what the other lacks.
@@ -45,7 +43,6 @@ def draw_plan(seed, *, has_release):
         num_sidecars=random.choice((4, 6, 6, 9, 9, 12, 12, 16, 24, 40)),
         num_rounds=random.choice((1, 2)),
         writing=writing,
-        released_share=released_share if has_release else 0.0,
         kv_only_share=random.choice((0.0, 0.0, 0.5)),
         lag_seconds=random.choice((0.0, 0.0, 30.0)),
         faults=tuple(faults),
@@ -53,12 +50,9 @@ def draw_plan(seed, *, has_release):
 
 
 class World:
-    """``release`` has the classes of release 0.7, if the plan needs them."""
-
-    def __init__(self, plan, release=None):
+    def __init__(self, plan):
         self.plan = plan
         self.violations = []
-        self._release = release
         self._random = Random(f"world {plan.seed}")
         self._fleet = Fleet(self._random, 4096 if plan.writing == "few" else _SMALL_LOG)
         self._oracle = Oracle()
@@ -108,9 +102,7 @@ class World:
         self._check("after the faults")
 
     def _draw_life(self):
-        is_released = self._random.random() < self.plan.released_share
         return {
-            "classes": self._release if is_released else None,
             "uses_values": self._random.random() >= self.plan.kv_only_share,
         }
 
@@ -196,9 +188,9 @@ class World:
         victim = self._random.choice(self._list_running())
         net = self._fleet.net
         connected = net.callees[victim.name]
-        # Release 0.7 does not route around such cuts. Other faults might take away the peers that are left.
+        # Other faults might take away the peers that are left.
         is_alone = set(self.plan.faults) <= {"cut_neighbors", "empty_directory", "fail_directory"}
-        if is_alone and not self.plan.released_share and victim.uses_values and len(connected) < self.plan.num_sidecars - 2:
+        if is_alone and victim.uses_values and len(connected) < self.plan.num_sidecars - 2:
             net.cuts |= {frozenset((victim.name, name)) for name in connected}
 
     def _empty_directory(self):
@@ -216,7 +208,7 @@ class World:
             sidecar.process.go_on()
         dead = [each for each in fleet.sidecars if each.process.life is Life.DEAD]
         for sidecar in dead:
-            sidecar.start(classes=self._draw_life()["classes"], uses_values=sidecar.uses_values)
+            sidecar.start(uses_values=sidecar.uses_values)
         await self._wait_until_ready(dead)
         fleet.directory.is_empty = fleet.directory.is_unreachable = False
         fleet.directory.lag_seconds = 0.0
@@ -234,8 +226,7 @@ class World:
         async def check(sidecar):
             await self._wait_until_ready([sidecar])
             self._check_floors(sidecar, self._floors, "when it begins to serve")
-            # Release 0.7 gets changes only from their authors and from the three sidecars before it, which may all be new.
-            is_bound = sidecar.uses_values and not sidecar.is_released and self.plan.writing == "few"
+            is_bound = sidecar.uses_values and self.plan.writing == "few"
             if is_bound and (change := self._oracle.find_unknown(sidecar, agreed)):
                 self.violations.append(f"early: {sidecar.name} serves without {change}")
             if sidecar.uses_values:
