@@ -12,7 +12,6 @@ from kvferry.router.admin.series import MIN_ABANDONED_SECONDS, ErrorCause, Outco
 from kvferry.router.api.labels import NO_TENANT, OTHER_TENANTS, UNKNOWN_MODEL, Account
 
 RECENT_SECONDS = 60
-EARLIER_ROUTER = "A router runs an earlier release. Until it is upgraded, the status and the counts by model omit its requests."
 
 _MIN_FAILURES = 3
 _WARNING_RATIO = 0.05

@@ -11,7 +11,7 @@ from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting
 from kvferry.common.values import format_count
 from kvferry.control import Empty
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.kvstore.directory import Directory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -51,7 +51,6 @@ class RecordEraser:
         self._registry = registry
         self._shared = shared
         self._has_records = has_records
-        self._unsupported: set[str] = set()  # The sidecars of earlier releases, which count each unknown call as a refusal.
 
     async def erase(self, tenant: int | None) -> str:
         """Erase the records of the tenant with this ID, or of all. Return what is left, or an empty string."""
@@ -71,8 +70,7 @@ class RecordEraser:
             if not self._has_records():
                 continue
             controls = {str(node.address): node.control for node in self._registry.nodes() if "#" not in node.control}
-            self._unsupported &= controls.keys()
-            if names := sorted(controls.keys() - self._unsupported):
+            if names := sorted(controls):
                 name = names[turn % len(names)]
                 with contextlib.suppress(KvferryError):  # The next sidecar knows the same erases.
                     await self._learn_from(name, controls[name])
@@ -81,23 +79,17 @@ class RecordEraser:
         if not await self._shared.flush():
             return "the directory cannot be updated. It and the other routers drop their request records once it can."
         applied = self._peers.list_latest_erases()
-        if num_behind := sum(time is not None and time < erased_at for time in applied):
+        if num_behind := sum(time < erased_at for time in applied):
             return f"{format_count(num_behind, 'router')} did not confirm that the request records are gone"
         try:
             await clear_streams(self._directory)
         except KvferryError as error:
             return f"the directory keeps hashes of recent prompts for 10 minutes ({error})"
-        if None in applied:
-            return f"request records stay in the memory of {format_count(applied.count(None), 'router')} of an earlier release"
         return ""
 
     async def _learn_from(self, name: str, control: str) -> None:
         called_at = self._shared.to_fleet_time(self._clock.now())
-        try:
-            listed = await rpc.call(self._channels.to(control), api.LIST_ERASES, Empty(), _CALL_SECONDS, name)
-        except ProtocolError:
-            self._unsupported.add(name)
-            return
+        listed = await rpc.call(self._channels.to(control), api.LIST_ERASES, Empty(), _CALL_SECONDS, name)
         now = self._shared.to_fleet_time(self._clock.now())
         has_news = False
         for each in listed:

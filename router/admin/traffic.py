@@ -10,7 +10,6 @@ from kvferry.clock import Clock
 from kvferry.common.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.client_health import (
-    EARLIER_ROUTER,
     RECENT_SECONDS,
     Queue,
     describe_absence,
@@ -144,8 +143,6 @@ class Traffic:
         warnings = [*list_failure_warnings(models, accounts), *absences, *cold_starts, *list_queue_warnings(queues, roles)]
         if num_deferred := self._gate.controller.count_deferred(self._clock.now()):
             warnings.append(describe_deferrals(num_deferred))
-        if self._peers.has_earlier_release():
-            warnings.append(pb.ClusterWarning(severity="warning", message=EARLIER_ROUTER))
         return warnings
 
     def list_scaled_to_zero(self) -> list[str]:

@@ -23,12 +23,12 @@ class _Status(Struct):
     work: Work
     avoided: list[Avoided]
     tenant_tags: dict[str, list[int]] = {}  # By base model.
-    latest_erase: float | None = None
+    latest_erase: float = 0.0
     loop_warning: str = ""
 
 
 class Peers:
-    """The other routers. Those of earlier releases are not among them, and show only in the instances' own counts.
+    """The other routers.
 
     Attributes:
         count_own_requests: Returns the number of this router's open requests.
@@ -68,8 +68,8 @@ class Peers:
             total.add(status.work)
         return total
 
-    def list_latest_erases(self) -> list[float | None]:
-        """Return the time of the latest erase that each other router has applied, or None if its release applies none."""
+    def list_latest_erases(self) -> list[float]:
+        """Return the time of the latest erase that each other router has applied."""
         return [status.latest_erase for status in self._read().values()]
 
     def list_loop_warnings(self) -> list[str]:
@@ -77,10 +77,6 @@ class Peers:
         warnings = {status.loop_warning for status in self._read().values()}
         warnings.add(_describe_own_loops())
         return sorted(warnings - {""})
-
-    def has_earlier_release(self) -> bool:
-        """Return whether another router runs release 0.5, which shares neither erases nor traffic by model."""
-        return None in self.list_latest_erases()
 
     def has_stopped(self, router_id: str) -> bool:
         """Return whether another router has stopped, because its report is overdue."""

@@ -54,8 +54,7 @@ class Observation:
 def list_features_off(seen: Observation) -> tuple[FeatureOff, ...]:
     """Return the features that are off, with the unexpected ones first."""
     found = set(_explain_missing_report(seen) if seen.report is None else _check_report(seen, seen.report))
-    has_feed = Feature.RUNS in seen.announced or Feature.CACHE in seen.announced
-    if has_feed and seen.requires_key and seen.lacks_cache:
+    if Feature.RUNS in seen.announced and seen.requires_key and seen.lacks_cache:
         reason = "the router lacks the engine's API key; see --engine-api-key-file"
         found.add(FeatureOff(OptionalFeature.CACHE_FEED, reason, expected=True))
     return tuple(sorted(found, key=lambda each: (each.expected, each))[:_MAX_ENTRIES])

@@ -64,12 +64,12 @@ class LinkMonitor:
     async def measure(self, names: Sequence[str], num_peers: int) -> dict[str, str]:
         """Have each of these sidecars probe up to ``num_peers`` of the others now. Return the errors by sidecar."""
         sidecars = {name: self.tracker.sidecars[name] for name in names}
-        for name, peers in sample_peers({name: name for name in names if sidecars[name].is_supported}, num_peers).items():
+        for name, peers in sample_peers({name: name for name in names}, num_peers).items():
             sidecars[name].requested.update(peers)
         started = self.clock.now()
 
         def list_unfinished() -> list[str]:
-            return [name for name, each in sidecars.items() if each.is_supported and (each.requested or each.num_pending)]
+            return [name for name, each in sidecars.items() if each.requested or each.num_pending]
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_MEASURE_SECONDS):

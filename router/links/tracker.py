@@ -11,7 +11,7 @@ from itertools import islice
 from operator import attrgetter
 
 from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.node import NodeInfo
 from kvferry.router.links.busy_ports import FRESH_SECONDS
 from kvferry.router.links.health import LinkHealth
@@ -43,7 +43,6 @@ _STALL_SECONDS = 1.0
 # The longest that a prober waits for its peer.
 _CONTROL_SECONDS = 3.0
 _MIN_LEASE_SECONDS = 10.0
-_UNSUPPORTED_SECONDS = 3600.0
 _MIN_RETENTION_SECONDS = 300.0
 
 
@@ -66,7 +65,6 @@ class PolledSidecar:
     polled_at: float = -math.inf
     responded_at: float = -math.inf
     triggered_at: float = -math.inf
-    is_supported: bool = True
     requested: set[str] = field(default_factory=set)
     num_pending: int = 0
     error: str = ""
@@ -135,22 +133,17 @@ class LinkTracker:
         """Return the calls to make now. Pass the result of each to :meth:`record`."""
         follow_ups = self._plan_follow_ups(now)
         by_age = attrgetter("polled_at")
-        idle = [
-            each
-            for each in self.sidecars.values()
-            if not each.is_polling and (each.is_supported or now - each.polled_at > _UNSUPPORTED_SECONDS)
-        ]
+        idle = [each for each in self.sidecars.values() if not each.is_polling]
         urgent = (each for each in idle if each.name in follow_ups or each.requested or each.num_pending)
-        routine = (each for each in idle if self._peers.get(each.name) or not each.is_supported)
+        routine = (each for each in idle if self._peers.get(each.name))
         chosen = heapq.nsmallest(_MAX_URGENT_POLLS, urgent, by_age) + heapq.nsmallest(self._num_routine_polls, routine, by_age)
         return [(each, self._start_poll(each, follow_ups.get(each.name, ()), now)) for each in dict.fromkeys(chosen)]
 
     def record(self, sidecar: PolledSidecar, result: LinkReport | KvferryError, now: float) -> None:
         sidecar.is_polling = False
-        sidecar.is_supported = not isinstance(result, ProtocolError)
         if isinstance(result, KvferryError):
             sidecar.num_pending = 0
-            sidecar.error = str(result) if sidecar.is_supported else "its kvferry version does not support link probes"
+            sidecar.error = str(result)
             return
         sidecar.cursor = result.cursor
         sidecar.num_pending = result.num_pending
@@ -163,7 +156,7 @@ class LinkTracker:
         for probe in result.probes:
             if probe.peer in self.sidecars and probe.path:
                 self.matrix.add(sidecar.name, probe, now)
-            elif probe.peer in self.sidecars and self.sidecars[probe.peer].is_supported:
+            elif probe.peer in self.sidecars:
                 sidecar.peer_error = f"cannot probe {probe.peer}: {probe.error}"
                 sidecar.peer_failed_at = now - probe.age_seconds
                 if probe.unreachable:
@@ -191,7 +184,7 @@ class LinkTracker:
         self._swept_at = now
         self.matrix.sweep(self.sidecars, max(_MIN_RETENTION_SECONDS, 4 * self.interval_seconds), now)
         self._traffic.retain(self.sidecars)
-        hosts = {name: each.node.endpoint.tcp.rpartition(":")[0] for name, each in self.sidecars.items() if each.is_supported}
+        hosts = {name: each.node.endpoint.tcp.rpartition(":")[0] for name, each in self.sidecars.items()}
         if self._interval and hosts != self._hosts:
             self._hosts = hosts
             self._peers = sample_peers(hosts, _NUM_PEERS)

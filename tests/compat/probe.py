@@ -164,19 +164,17 @@ def describe_engine_protocol():
     """Describe the constants and messages that routers and the engines' API servers exchange, besides a trail's records."""
     import msgspec
 
-    from kvferry.common.protocol import cache_changes, trails
+    from kvferry.common.protocol import trails
     from kvferry.router.backends.proxy.resume.trail import Trail
 
     constants = {name: getattr(trails, name) for name in trails.__all__ if name.isupper() and name != "PATHS"}
     offer = trails.Offer("name", ["d:1", "d:2"], 7, is_suspended=True)
     action, trail_id, sent_offer = Trail("id").get_headers(trails.Action.RESUME, offer)[trails.ACTION_HEADER].split(" ", 2)
-    changes = cache_changes.CacheChanges("cursor", True, False, 16, {1: 2}, {3: 4}, [5])
     return {
         "constants": {name: repr(value) for name, value in constants.items()},
-        "paths": dict.fromkeys([*trails.PATHS, cache_changes.PATH], True),
+        "paths": dict.fromkeys(trails.PATHS, True),
         "header with an offer": [action, trail_id, json.loads(sent_offer)],
         "withheld events": msgspec.to_builtins(trails.Withheld(500, "message", "events")),
-        "cache changes": msgspec.to_builtins(changes, str_keys=True),
     }
 
 

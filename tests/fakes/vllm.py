@@ -14,7 +14,7 @@ from typing import Any
 import httpx
 from aiohttp import web
 
-from kvferry.common.protocol import cache_changes
+from kvferry.common.protocol import cache_runs
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.control import Empty
 from kvferry.launch import cluster
@@ -90,7 +90,7 @@ class FakeVllm:
     num_api_servers: int = 1
     responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
-    cache_log: Any = None
+    cache_feed: Any = None
     can_resume: bool = False
     token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
@@ -121,10 +121,10 @@ class FakeVllm:
             return web.Response(headers={"x-kvferry-weights": self.weights})
         if self.can_resume and request.path == "/health":
             return web.Response(headers={FEATURES_HEADER: Feature.RESUME})
-        if self.cache_log and request.path == "/health":
-            return web.Response(headers={FEATURES_HEADER: Feature.CACHE})
-        if self.cache_log and request.path == cache_changes.PATH:
-            return web.Response(body=self.cache_log.read(request.query["after"]))
+        if self.cache_feed and request.path == "/health":
+            return web.Response(headers={FEATURES_HEADER: Feature.RUNS})
+        if self.cache_feed and request.path == cache_runs.PATH:
+            return await self.cache_feed.handle(request)
         if request.path == "/is_paused":
             return web.Response(status=404) if self.paused is None else web.json_response({"is_paused": self.paused})
         if request.path == "/kv_event_sources":

@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+from kvferry.bench.router.feed import MockFeed
+
 SIZE = 32
 PROMPT = "0123456789abcdef" * 16
 
@@ -18,3 +20,10 @@ def store(text, index, salt=""):
     return make_event(
         "BlockStored", block_hashes=[name], parent_block_hash=parent if index else None, extra_keys=extra_keys, **fields
     )
+
+
+def create_feed(text="", num_blocks=0):
+    """Return the feed of a cache that has the first blocks of ``text``."""
+    feed = MockFeed(SIZE)
+    feed.log.apply([store(text, index) for index in range(num_blocks)])
+    return feed

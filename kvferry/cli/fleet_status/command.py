@@ -16,8 +16,6 @@ from kvferry.config.status import StatusConfig
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto import admin_pb2 as pb
 
-_EARLIER_ROUTER = "The router that has responded runs an earlier release, so this status ignores failed requests and queues."
-
 
 def run(config: StatusConfig) -> int:
     """Return 1 if something is wrong, and otherwise 0. Raises KvferryError if the router is unreachable or refuses the key."""
@@ -33,8 +31,6 @@ async def _fetch(config: StatusConfig) -> Snapshot:
     client = AdminClient(RouterApi(config.router, config).send)
     await client.call(pb.GetSessionRequest(), pb.GetSessionResponse)  # Its short timeout soon reveals a router that hangs.
     cluster = await client.call(pb.GetClusterRequest(), pb.GetClusterResponse)
-    if cluster.ready and not cluster.serving:  # Only a router that lacks the second field responds so.
-        cluster.warnings.add(severity="warning", message=_EARLIER_ROUTER)
     listing = await client.list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse)
     traffic = await client.call(pb.GetTimeSeriesRequest(), pb.GetTimeSeriesResponse)
     return Snapshot(cluster, listing.instances, traffic)

@@ -9,7 +9,6 @@ from functools import partial
 
 from kvferry.cli.verify.jobs import Job
 from kvferry.cli.verify.results import NOT_TESTED, RIGHT, SKIPPED, Endpoint, Row, find_max_length, judge_route, was_loaded
-from kvferry.cli.verify.router_calls import EARLIER_ROUTER
 from kvferry.cli.verify.session import Session
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.config.verify import Check
@@ -32,9 +31,6 @@ def plan_continuations(session: Session, pairs: Sequence[Pair]) -> Iterator[Job]
     """Yield a turn, a move and a failover that start on each decode instance."""
     starts = _choose_starts(session, pairs)
     for check in (Check.TURN, Check.MOVE, Check.FAILOVER) if starts else ():
-        if not session.calls.has_current_router:
-            yield _plan_row(check, "all instances", SKIPPED, EARLIER_ROUTER)
-            continue
         arrivals = Counter[str]()
         for pair in starts:
             if check is Check.TURN:

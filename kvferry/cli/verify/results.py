@@ -152,7 +152,7 @@ def was_loaded(answer: pb.AuditPromptResponse, name: str, source: str) -> bool:
 def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse], missed: str = "") -> Row:
     """Combine the audits of a route's prompts. ``missed`` says why some KV did not take the route, if it did not."""
     max_error = max((each.max_error for each in answers), default=0.0)
-    verdict = combine_verdicts([decode_coverage(_read_coverage(each), Outcome(each.outcome)) for each in answers])
+    verdict = combine_verdicts([decode_coverage(each.coverage, Outcome(each.outcome)) for each in answers])
     coverage = _list_fields(encode_coverage(verdict)) | {"not_compared": list(verdict.skipped)}
     if wrong := next((each for each in answers if each.outcome == "wrong"), None):
         return Row(check, route, WRONG, wrong.reason, len(answers), max_error, _list_fields(wrong.finding), coverage)
@@ -176,14 +176,6 @@ def judge_outputs(check: str, route: str, answers: Sequence[pb.AuditPromptRespon
     prompts, _, coverage = row.detail.partition("; ")
     compared = f"log probabilities within {MAX_DIFFERENCE} of a recomputation"
     return replace(row, detail=f"{prompts}; {compared}; {coverage}")
-
-
-def _read_coverage(answer: pb.AuditPromptResponse) -> pb.AuditCoverage:
-    if answer.HasField("coverage") or answer.outcome == "untested":
-        return answer.coverage
-    # Release 0.4 has one threshold for everything, and does not say which pages it has left out.
-    what = "copies with their sources (the router's earlier release sees only errors above 20%)"
-    return pb.AuditCoverage(min_block_fault=0.2, min_page_fault=0.2, min_scale_fault=0.2, not_compared=[what])
 
 
 def _list_fields(message: pb.AuditFinding | pb.AuditCoverage) -> dict[str, object]:

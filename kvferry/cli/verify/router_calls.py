@@ -10,32 +10,22 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from kvferry.cli.admin_client import AdminClient
-from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
+from kvferry.errors import KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
 from kvferry.proto import admin_pb2 as pb
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 Errors = tuple[type[KvferryError], ...]
 
-EARLIER_ROUTER = "the router runs an earlier release of kvferry"
 
 _RETRY_PAUSES = (0.0, 1.0, 3.0)
 _LOST_CALLS = (PeerUnavailableError, ProtocolError)
-# A refusal takes a millisecond. If one router in eight is current, this many miss it once in 300,000 calls.
-_MAX_REFUSALS = 96
-_REFUSAL = "the body is not a valid AuditPromptRequest"
-_LATER_FIELDS = ("report_coverage", "keep_sketch", "writer")
 
 
 class RouterCalls:
-    """Each call opens a connection, and may thus reach another router. Every call may raise KvferryError.
-
-    Attributes:
-        has_current_router: False once only routers of release 0.4 have answered, which compare nothing exactly.
-    """
+    """Each call opens a connection, and may thus reach another router. Every call may raise KvferryError."""
 
     def __init__(self, client: AdminClient) -> None:
-        self.has_current_router = True
         self._client = client
         self._has_given_up = False  # Later failures then end without pauses.
 
@@ -56,21 +46,6 @@ class RouterCalls:
         return result
 
     async def audit(self, request: pb.AuditPromptRequest) -> pb.AuditPromptResponse:
-        """Call a current router if there is one. A lost call is not repeated, because its prompt may be cached by then."""
+        """Audit a prompt. A lost call is not repeated, because its prompt may be cached by then."""
         request.report_coverage = True
-        for _ in range(_MAX_REFUSALS if self.has_current_router else 0):
-            try:
-                answer = await self._client.call(request, pb.AuditPromptResponse)
-            except InvalidRequestError as error:
-                if _REFUSAL not in error.what:
-                    raise
-            else:
-                self.has_current_router = answer.HasField("coverage")  # A gateway to its gRPC API drops unknown fields.
-                return answer
-        self.has_current_router = False
-        if request.max_output_tokens:
-            return pb.AuditPromptResponse(outcome="untested", reason=EARLIER_ROUTER)
-        message: Message = request
-        for name in _LATER_FIELDS:
-            message.ClearField(name)
         return await self._client.call(request, pb.AuditPromptResponse)

@@ -102,8 +102,6 @@ class Feature(StrEnum):
     """SGLang's ``/ready`` fails because its last ``/health`` did, and not because of a pause."""
     OFFERS = "offers"
     """The engine can hand off and receive the KV of a running request, by way of an :class:`Offer`."""
-    CACHE = "cache"
-    """The engine serves :mod:`kvferry.common.protocol.cache_changes`."""
     RUNS = "runs"
     """The engine serves :mod:`kvferry.common.protocol.cache_runs`."""
     STATELESS = "stateless"

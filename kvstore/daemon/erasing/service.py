@@ -260,9 +260,8 @@ class OrderService:
                 await asyncio.sleep(_RETRY_SECONDS)
                 listing_error = await exchange.refresh_all_peers()
         problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
-        for peer in left:
-            problems.append(f"the sidecar {peer.name} does not respond, and may still serve its copies to its own clients")
-        return problems
+        why = "does not respond, and may still serve its copies to its own clients"
+        return problems + [f"the sidecar {peer.name} {why}" for peer in left]
 
 
 def _may_have_values(peer: Peer) -> bool:

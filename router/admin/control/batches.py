@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvferry.errors import ProtocolError
 from kvferry.keys import NAMED_SALT, BlockKey
 from kvferry.proto.codec import api
 from kvferry.router.admin.control.fleet import Fleet, Pool
@@ -18,10 +17,7 @@ async def find_earlier_batches(fleet: Fleet, pool: Pool, located: LocatedBlocks,
     ends: list[BlockKey] = []
     while end > 0:
         last = located.keys[end - 1]
-        try:
-            chain = (await fleet.call(pool, api.LOCATE_BLOCKS, LocateBlocks(key=last.hex()))).keys
-        except ProtocolError:  # Sidecars of version 0.1 report no keys.
-            break
+        chain = (await fleet.call(pool, api.LOCATE_BLOCKS, LocateBlocks(key=last.hex()))).keys
         if not chain:
             break
         ends.append(last)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
-from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
+from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError
 from kvferry.keys import Fingerprint, Namespace, get_tenant, namespace_label
 from kvferry.kvstore.disk.records import NO_TENANT, tenant_of
 from kvferry.kvstore.order.floors import Scope
@@ -33,7 +33,6 @@ _RESTART_SECONDS = 60.0  # How long a sidecar that stops during the scan of the 
 _MAX_WEIGHTS = 64
 _MAX_NAMED = 16
 _AWAY = "it is stopped or unreachable, and erases its copies when it rejoins"
-_RELEASED = "it runs an earlier release, and erases its copies once it is upgraded"
 _BYPASSED = (
     "This command called the sidecars itself. Routers learn of the erase from them, and drop their request records within about "
     "10 s of reaching one. To wait for that, erase through a router, with its admin key."
@@ -193,8 +192,8 @@ async def _issue(fleet: Fleet, sidecars: Sequence[_Sidecar], scope: Scope) -> Er
         try:
             return await sidecar.call(fleet, Erase(scope))
         except KvferryError as error:
-            why = f"{sidecar.name}: {'it runs an earlier release' if isinstance(error, ProtocolError) else error}"
-    raise PeerUnavailableError("no sidecar has recorded the erase", why=why, hint="Repeat it once a current sidecar is running.")
+            why = f"{sidecar.name}: {error}"
+    raise PeerUnavailableError("no sidecar has recorded the erase", why=why, hint="Repeat it once a sidecar is running.")
 
 
 async def _follow(
@@ -223,9 +222,8 @@ async def _poll(fleet: Fleet, sidecar: _Sidecar, stamps: Mapping[Scope, int]) ->
             sidecar.reports.clear()
         sidecar.is_away = True
         sidecar.control = fleet.list_targets().get(sidecar.name, sidecar.control)  # It may return at another address.
-        is_released = isinstance(error, ProtocolError)
-        sidecar.problem = _RELEASED if is_released else f"{_AWAY} ({redact(error.why or error.what)})"
-        return is_released
+        sidecar.problem = f"{_AWAY} ({redact(error.why or error.what)})"
+        return False
     unfinished = [tier for tier in sidecar.tiers if not tier.is_done]
     problems = dict.fromkeys(f"{tier.tier}: {redact(tier.problem)}" for tier in unfinished if tier.problem)
     # Free memory waits for memory, and reports if that is stuck.

@@ -11,8 +11,7 @@ from functools import cache
 
 from kvferry.common.prefixes.lookahead_keys import join_salt, shift_prompt, split_salt
 from kvferry.common.protocol.client_salts import is_client_salt, make_client_salt
-from kvferry.control import FindBlocks, ListPrompts
-from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, UnknownModelError
+from kvferry.errors import InvalidRequestError, KvferryError, UnknownModelError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names, is_derived
 from kvferry.kvstore.directory.placements import Replica, replicas
 from kvferry.kvstore.pool.block_map import merge_slots
@@ -279,20 +278,8 @@ def _find_in_engines(matches: Sequence[Match]) -> None:
 
 
 async def _locate(fleet: Fleet, pool: Pool, wanted: LocateBlocks) -> LocatedBlocks:
-    try:
-        found = await fleet.call(pool, api.LOCATE_BLOCKS, wanted)
-    except ProtocolError:  # Sidecars of version 0.1 report only lengths.
-        if wanted.request:
-            raise
-        num_cached, num_in_memory = [await _count_blocks(fleet, pool, wanted, disk=disk) for disk in (True, False)]
-        found = LocatedBlocks(num_cached=num_cached, num_in_memory=num_in_memory)
+    found = await fleet.call(pool, api.LOCATE_BLOCKS, wanted)
     return replace(found, keys=wanted.keys or found.keys)
-
-
-async def _count_blocks(fleet: Fleet, pool: Pool, wanted: LocateBlocks, *, disk: bool) -> int:
-    if not wanted.key:
-        return await fleet.call(pool, api.FIND_BLOCKS, FindBlocks(wanted.keys, disk=disk))
-    return sum(each.blocks for each in (await fleet.call(pool, api.LIST_PROMPTS, ListPrompts(wanted.key, 1, disk))).prompts)
 
 
 def _select_model(name: str, members: Sequence[Member]) -> str:

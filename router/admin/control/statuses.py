@@ -1,4 +1,4 @@
-"""Reads the statuses of a sidecar's pools: in one call, or one by one from a sidecar of an earlier release."""
+"""Reads the statuses of a sidecar's pools: in one call, or one by one if they exceed the size of a message."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvferry.proto.codec.channels import Channels
 Target = tuple[str, str]
 """A pool's node name and gRPC target."""
 
-# A sidecar counts each unknown call as a refusal, so it is rarely tried again.
+# The one call is rarely tried again after it has failed.
 _UNSUPPORTED_SECONDS = 3600.0
 _MAX_FLEET_HANDOFFS = 2048
 
@@ -80,7 +80,7 @@ class StatusReader:
             return await rpc.call(self._channels.to(address), api.LIST_POOLS, request, seconds, node)
         except (PeerUnavailableError, DeadlineExceededError):
             raise
-        except KvferryError:  # It lacks the method, or all pools together exceed the size of a message.
+        except KvferryError:  # All pools together exceed the size of a message.
             unsupported[address] = time.monotonic() + _UNSUPPORTED_SECONDS
             return None
 

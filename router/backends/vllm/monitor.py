@@ -15,7 +15,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from pydantic_core import from_json, to_json
@@ -463,12 +462,7 @@ class Monitor(ProxyMonitor):
         if self._follow_feed(num_ranks):
             return
         is_outdated = self.mirror is not None and (len(self.mirror.ranks) != num_ranks or self.mirror.ranks[0].is_delayed)
-        if Feature.CACHE in self.features and not self.requires_key:
-            # Only engines with an earlier release of kvferry must be polled.
-            from kvferry._released.router.cache_feed import PolledMirror, list_endpoints
-
-            self._follow_events(list_endpoints(num_ranks), partial(PolledMirror, self.client))
-        elif may_have_restarted or is_outdated:
+        if may_have_restarted or is_outdated:
             with contextlib.suppress(PeerUnavailableError):
                 self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
 

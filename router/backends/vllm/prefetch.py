@@ -12,7 +12,7 @@ from random import Random
 from kvferry.clock import Clock
 from kvferry.common.supervisor import Spawn
 from kvferry.control import Prefetch
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -29,7 +29,6 @@ log = logging.getLogger(__name__)
 _CALL_SECONDS = 1.0
 # How long a store gets no prefetches after a failed call, and after one that its sidecar is too old to serve.
 _PAUSE_SECONDS = 5.0
-_UNSUPPORTED_SECONDS = 600.0
 
 
 class Prefetcher:
@@ -60,9 +59,8 @@ class Prefetcher:
             await rpc.call(self._channels.to(store.control), api.PREFETCH, request, _CALL_SECONDS, str(store.address))
         except KvferryError as error:
             log.debug("could not start a prefetch: %s", error)
-            seconds = _UNSUPPORTED_SECONDS if isinstance(error, ProtocolError) else _PAUSE_SECONDS
             self._paused_until = {address: until for address, until in self._paused_until.items() if until > now()}
-            self._paused_until[store.address] = now() + seconds
+            self._paused_until[store.address] = now() + _PAUSE_SECONDS
             return False
         return True
 

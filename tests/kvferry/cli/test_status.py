@@ -35,7 +35,6 @@ async def test_status_shows_instances_traffic_and_errors(capsys):
     assert [REQUEST["model"], "3", "0", "0"] in rows
     assert any(row[:2] == ["1", "404"] for row in rows)
     assert "TTFT: median" in text
-    assert "earlier release" not in text
     assert fields["status"] == "healthy"
     assert len(fields["instances"]) == 3
 
@@ -99,12 +98,6 @@ def test_status_explains_the_error_page_of_a_proxy(status, cause, monkeypatch, c
     message = capsys.readouterr().err
     assert f"HTTP status {status}" in message
     assert cause in message
-
-
-def test_status_says_if_its_router_is_too_old_to_judge_traffic(monkeypatch, capsys):
-    monkeypatch.setattr(admin_client, "get", lambda *_: (200, b'{"ready": true, "whole": true}'))
-    assert main(["status", "--router=http://router.example"]) == 0
-    assert "runs an earlier release" in capsys.readouterr().out
 
 
 def test_status_names_an_instance_that_is_still_loading(capsys):

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import signal
-from itertools import count, cycle, takewhile
+from itertools import count, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +15,7 @@ from kvferry.cli.verify import session as session_module
 from kvferry.cli.verify.report import build_report, render_html, render_json
 from kvferry.cli.verify.results import Row, choose_lengths, choose_pairs, judge_speed, summarize
 from kvferry.cli.verify.session import Session
-from kvferry.errors import InvalidRequestError, PeerUnavailableError
+from kvferry.errors import PeerUnavailableError
 from kvferry.proto import admin_pb2 as pb
 
 
@@ -313,24 +313,6 @@ def test_verify_prints_its_prompt_count_while_a_check_is_running(router, tmp_pat
     assert router.verify(tmp_path)[0] == 0
     output = capsys.readouterr().out
     assert f" 1 of {len(router.lengths)} prompts so far; running hand-off" in output
-
-
-@pytest.mark.parametrize("num_released", [3, 4])
-def test_verify_uses_the_newer_audit_api_if_any_router_replica_supports_it(router, tmp_path, monkeypatch, num_released):
-    numbers = cycle(range(4))
-
-    async def send(_, method, request):
-        is_released = next(numbers) < num_released
-        if method == "AuditPrompt" and is_released and request.report_coverage:
-            raise InvalidRequestError("the body is not a valid AuditPromptRequest")
-        response = await router.send(method, request)
-        if method == "AuditPrompt" and not is_released:
-            response.coverage.num_exact_tokens = 1
-        return response
-
-    monkeypatch.setattr(RouterApi, "send", send)
-    status, rows = router.verify(tmp_path)
-    assert (status, {"not compared" in row["detail"] for row in rows}) == (0, {num_released == 4})
 
 
 def test_verify_restarts_a_check_with_new_prompts_if_its_router_stops(router, tmp_path, monkeypatch):

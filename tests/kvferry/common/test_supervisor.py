@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("su
 
 # These look like background loops, but end with one request, connection or operation, or their caller handles their errors.
 OWNED = {
-    "_released.router.cache_feed:PolledMirror._subscribe",
     "_released.rpc_link:_Port._start.abort",
     "kvstore.arena:_touch_backed",
     "kvstore.daemon.blocks.growth:Growth.complete",

@@ -11,18 +11,16 @@ from kvferry.cli import blocks
 from kvferry.common.options import parse
 from kvferry.config import Common, DaemonConfig
 from kvferry.errors import UnauthenticatedError
-from kvferry.keys import block_keys, namespace_label
+from kvferry.keys import namespace_label
 from kvferry.proto import daemon_pb2, directory_pb2
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.admin import METHODS
 from kvferry.proto.daemon_pb2_grpc import DaemonServiceStub
 from kvferry.proto.directory_pb2_grpc import DirectoryServiceStub
 from kvferry.router.admin.control.plane import ACTIONS
-from kvferry.types import Role
 from tests.fakes.cluster import eventually
 from tests.router.admin.api_rig import KEY, QUERY, TOKENS, admin_api
-from tests.support import released
-from tests.support.daemons import FINGERPRINT, LAYOUT, Daemon, Worker, worker_info
+from tests.support.daemons import LAYOUT
 
 
 async def test_pin_and_evict_find_a_prefix_stored_with_and_without_speculative_decoding(tmp_path):
@@ -185,23 +183,6 @@ async def test_admin_api_explains_a_finished_request_and_reports_a_dead_instance
             pass
         events.cancel()
         assert ("error", "d") in [(each.severity, each.instance) for each in (await admin("GetCluster")).warnings]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", [released.COMMIT, *released.mark_for_ci(released.COMMITS[2:])])
-async def test_prefixes_on_a_sidecar_of_an_earlier_release_can_be_listed_pinned_and_evicted(tmp_path, commit):
-    async with admin_api(tmp_path) as admin:
-        daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released", commit))
-        admin.sidecars.stack.push_async_callback(daemon.close)
-        await daemon.ready(admin.router.directory)
-        await eventually(admin.router.router.cluster.registry.nodes, "the sidecar is listed", 60)
-        async with Worker(daemon.socket_dir, worker_info(Role.STORE)) as worker:
-            keys = tuple(block_keys("acme", FINGERPRINT, LAYOUT.block_tokens, TOKENS))
-            await worker.seal("r", (await worker.acquire("r", 3)).blocks, keys)
-            await worker.release("r")
-            assert (await admin("PinPrefix", prefix=QUERY)).operation.num_blocks == 3
-            [prefix] = (await admin("ListPrefixes")).prefixes
-            assert (await admin("EvictPrefix", prefix={"key": prefix.key[:8]})).operation.num_blocks == 3
 
 
 async def test_locating_a_prefix_also_reports_its_blocks_in_the_object_store(tmp_path):

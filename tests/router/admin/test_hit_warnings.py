@@ -12,7 +12,7 @@ from aiohttp import web
 
 from kvferry.bench.router.feed import MockFeed
 from kvferry.cli import main
-from kvferry.common.protocol import cache_changes, cache_runs
+from kvferry.common.protocol import cache_runs
 from kvferry.common.protocol.trails import FEATURES_HEADER
 from kvferry.config import Common
 from kvferry.errors import PeerUnavailableError
@@ -58,7 +58,7 @@ class FeedingVllm(ReportingVllm):
 
     async def handle(self, request):
         self.feed.fault = self.fault
-        if request.path in (cache_runs.PATH, cache_changes.PATH):
+        if request.path == cache_runs.PATH:
             return await self.feed.handle(request)
         return await super().handle(request)
 
@@ -68,7 +68,6 @@ def _scale_time(monkeypatch):
     monkeypatch.setattr(vllm, "FakeVllm", FeedingVllm)
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     monkeypatch.setattr("kvferry.workers.feed.route.HEARTBEAT_SECONDS", 0.02)
-    monkeypatch.setattr("kvferry._released.router.cache_feed._POLL_SECONDS", 0.05)
     seconds = {
         "cluster._POLL_SECONDS": 0.05,
         "fleet.pairs._HEALTH_CHECK_SECONDS": 0.1,
@@ -138,14 +137,6 @@ async def test_empty_feed_is_a_fault_only_if_it_has_worked():
         with mock.patch("kvferry.workers.feed.log.report_off"):
             working.feed.log.apply([{"type": "BlockStored"}])  # The log fails on this, and ends its streams.
         await wait_for_reasons(fleet, {working.url: "ends without a snapshot"})
-
-
-async def test_lost_feed_of_an_earlier_release_is_named():
-    async with vllm.vllm_cluster([{}], [{"announced": "resume, samples, cache", "fault": "502"}]) as fleet:
-        [server] = fleet.decode
-        await wait_for_reasons(fleet, {server.url: "returns HTTP 502"})
-        server.fault = "404"  # It has restarted without a prefix cache.
-        await wait_for_reasons(fleet, {})
 
 
 async def test_lost_feed_of_one_sglang_rank_is_named(monkeypatch):

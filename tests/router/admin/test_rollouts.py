@@ -1,27 +1,20 @@
 """What an operator sees while the engines' names, keys and caches change."""
 
-from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.router.backends.vllm.monitor import Monitor
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import vllm_cluster
-from tests.fakes.vllm_events import PROMPT, store
+from tests.fakes.vllm_events import PROMPT, create_feed, make_event
 
 
 async def call(router, method, **body):
     return (await router.http.post(f"/admin/api/{method}", json=body, headers={"x-kvferry-key": ADMIN_KEY})).json()
 
 
-def cache_blocks(text, num_blocks):
-    log = CacheLog(max_changes=99)
-    log.apply([store(text, index) for index in range(num_blocks)])
-    return log
-
-
 async def test_cached_prefix_is_located_on_all_instances_under_any_alias_of_the_model():
-    prefill = {"models": ("m", "n"), "cache_log": cache_blocks(PROMPT, 4), "num_blocks": 99}
-    decode = {"models": ("n", "m"), "cache_log": cache_blocks(PROMPT, 2), "num_blocks": 99}
+    prefill = {"models": ("m", "n"), "cache_feed": create_feed(PROMPT, 4), "num_blocks": 99}
+    decode = {"models": ("n", "m"), "cache_feed": create_feed(PROMPT, 2), "num_blocks": 99}
     async with vllm_cluster([prefill], [decode], admin_key=ADMIN_KEY) as router:
 
         async def finds(model, counts):
@@ -31,8 +24,8 @@ async def test_cached_prefix_is_located_on_all_instances_under_any_alias_of_the_
         await eventually(lambda: finds("m", [2, 4]), "both caches are found")
         assert await finds("n", [2, 4])
         assert await finds("", [2, 4])
-        router.prefill[0].cache_log = cache_blocks("z" * 256, 6)
-        await eventually(lambda: finds("m", [2]), "a restarted engine's old blocks are forgotten")
+        router.prefill[0].cache_feed.log.apply([make_event("AllBlocksCleared")])
+        await eventually(lambda: finds("m", [2]), "cleared blocks are forgotten")
 
 
 @needs_core

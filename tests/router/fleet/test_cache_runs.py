@@ -162,7 +162,7 @@ def test_block_reported_as_stored_twice_is_gone_after_one_removal_event(monkeypa
     core = SimpleNamespace()
     monkeypatch.setattr(cache_feed, "require_on_stack", lambda _: core)
     pool = SimpleNamespace(enable_kv_cache_events=True, take_events=take_events, emit_cached_block_events=queue.append)
-    cache_feed.follow_pool(pool, [None], is_polled=False)
+    cache_feed.follow_pool(pool, [None])
     pool.emit_cached_block_events(stored)
     queue.append(model.remove(stored["block_hashes"]))
     assert len(pool.take_events()) == 3

@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 from kvferry.common.protocol.links import AvoidedRail, PortLoad, Probe, SentTransfer
-from kvferry.errors import PeerUnavailableError, ProtocolError
+from kvferry.errors import PeerUnavailableError
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.matrix import LinkMatrix, sample_peers
 from kvferry.router.links.polish import End, Scope, attribute
@@ -272,14 +272,6 @@ def test_links_and_incident_of_a_departed_sidecar_are_removed():
     fabric.refresh_nodes()
     tracker = fabric.run(70).tracker
     assert (list_open(tracker), len(list(tracker.matrix)), tracker.health) == ([], 12, LinkHealth())
-
-
-def test_sidecar_too_old_for_link_probes_is_polled_once_and_not_probed():
-    fabric = ModelledFabric("abcdef")
-    fabric.errors["f"] = ProtocolError("unknown method")
-    fabric.effects = {(None, "f", None): {"path": "", "error": "unknown method"}}
-    fabric.run(30).probes.clear()
-    assert (fabric.run(60).num_polls["f"], {each.peer for each in fabric.probes["a"]}) == (1, set("bcde"))
 
 
 def test_transfers_that_share_a_sender_or_receiver_are_not_reported_as_slow():

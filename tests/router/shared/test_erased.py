@@ -106,16 +106,3 @@ async def test_routers_catch_up_on_erases_that_they_have_missed(replicas, sideca
         return [name for name in (b"initech", b"globex", b"umbrella") if name in stored]
 
     await replicas.agree(find_names, [])
-
-
-async def test_status_and_erase_both_report_a_router_of_an_earlier_release(replicas, sidecar):
-    current = replicas.routers[0]
-
-    async def warns(_):
-        return "runs an earlier release" in str(await call(current, "GetCluster"))
-
-    assert not await warns(current)
-    replicas.routers[1].router.cluster.peers.get_latest_erase = lambda: None  # Release 0.5 omits this field.
-    await replicas.agree(warns, True)
-    [problem] = await erase(current, tenant="initech")
-    assert "1 router of an earlier release" in problem

@@ -158,7 +158,7 @@ async def test_api_server_shuts_down_although_status_requests_to_its_frozen_engi
     [core] = [each for each in children(server) if "EngineCore" in str(command_line(each))]
     os.kill(core, signal.SIGSTOP)
     async with httpx.AsyncClient(base_url=url, timeout=1, trust_env=False) as http:
-        for path in ("/v1/kvferry/cache", "/is_paused"):
+        for path in ("/v1/kvferry/cache/runs", "/is_paused"):
             with pytest.raises(httpx.ReadTimeout):
                 await http.get(path)
     await restart(url)

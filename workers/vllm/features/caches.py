@@ -91,9 +91,11 @@ CACHE_FEED = Feature(
             Place.SCHEDULER,
             patches=(
                 *_FEED_PATCHES,
-                *(
-                    Patch(names.CORE + name, "to answer the API server", "RPCs that a connector can register", is_optional=True)
-                    for name in ("kvferry_request_cache_update", "kvferry_read_cache")
+                Patch(
+                    names.CORE + "kvferry_request_cache_update",
+                    "to answer the API server",
+                    "RPCs that a connector can register",
+                    is_optional=True,
                 ),
             ),
             start=cache_feed.start_feed,

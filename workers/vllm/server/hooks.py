@@ -74,8 +74,6 @@ def start_failover(context: ServerContext) -> None:
 def start_cache_feed(context: ServerContext) -> None:
     cache_feed.add_route(context.outer_app)
     context.adapter.announce(Feature.RUNS)
-    if cache_feed.has_feed(context.engine_client.vllm_config):
-        context.adapter.announce(Feature.CACHE)
 
 
 def start_rendering(context: ServerContext) -> None:

@@ -23,8 +23,6 @@ from tests.fakes.vllm import vllm_cluster
 from tests.kvstore.daemon.cluster import call, cluster_in, hand_off
 from tests.router.admin.api_rig import KEY, admin_api
 from tests.router.conftest import patient_router  # noqa: F401
-from tests.support import released
-from tests.support.daemons import Daemon
 
 TCP = PathPolicy.parse("tcp")
 RAILS = ["127.0.0.2", "127.0.0.3"]
@@ -139,17 +137,3 @@ async def test_vllm_requests_avoid_a_degraded_sender_but_are_served_if_all_links
         assert [sum("kv_transfer_params" in each.body for each in server.asked) for server in fleet.prefill] == [0, 4]
         router.admin.links.on_health(LinkHealth(dict.fromkeys(names, 0.01), dict.fromkeys(names, 0.01)))
         (await fleet.ask()).raise_for_status()
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-async def test_sidecar_too_old_for_link_probes_is_reported_and_the_others_are_probed(tmp_path, capsys):
-    async with admin_api(tmp_path) as admin:
-        daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released"))
-        admin.sidecars.stack.push_async_callback(daemon.close)
-        for name in "ab":
-            await admin.sidecars.sidecar(name)
-        await eventually(lambda: len(admin.router.router.cluster.registry.nodes()) == 3, "the sidecars are listed", 60)
-        matrix = json.loads((await run_cli(capsys, f"--router={admin.router.url}", "--json"))[1])
-        assert [(each["sender"], each["receiver"]) for each in matrix["links"]] == [("a", "b"), ("b", "a")]
-        assert matrix["failures"] == [{"instance": "old", "error": "its kvferry version does not support link probes"}]

@@ -9,13 +9,12 @@ import msgspec
 import pytest
 import zmq.asyncio
 
-from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.config import Placement
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.data_parallel import DataParallelVllm
 from tests.fakes.sglang import serve_pair
 from tests.fakes.vllm import VllmCluster, listening
-from tests.fakes.vllm_events import store
+from tests.fakes.vllm_events import create_feed
 
 TURN = 256
 KEY = "an-admin-key-for-the-tests"
@@ -107,9 +106,7 @@ async def test_decode_load_metric_uses_the_engines_kv_usage_for_requests_unknown
 async def test_next_turn_goes_to_the_same_dp_rank_before_the_cache_feed_reports_it(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
-    cache_log = CacheLog(8)
-    cache_log.apply([store("z" * TURN, 0)])
-    async with start(cache_log=cache_log) as router:
+    async with start(cache_feed=create_feed("z" * TURN, 1)) as router:
         [monitor] = router.cluster.router.backend.vllm.monitors.values()
         await eventually(
             lambda: monitor.mirror and len(monitor.mirror.ranks) == 4 and monitor.mirror.is_complete, "it has all feeds"

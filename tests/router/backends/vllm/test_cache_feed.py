@@ -1,14 +1,8 @@
-"""The prefix cache as earlier releases poll and serve it, for a vLLM that starts its own sidecar."""
+"""A router follows the prefix caches of mock vLLM instances through their feeds."""
 
 import asyncio
-import random
 
-import msgspec
-import pytest
-
-from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.prefixes.prefix_hashes import hash_blocks
-from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.router.admission.queue import Entry
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.fleet.instances import VLLM
@@ -16,59 +10,9 @@ from kvferry.router.scheduling.demand import Demand
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
-from tests.fakes.vllm_events import PROMPT, SIZE, make_event, store
+from tests.fakes.vllm_events import PROMPT, SIZE, create_feed, make_event, store
 
 GOLDEN = [-2478236613047387908, -4448182167542504124]
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_client_that_polls_the_cache_feed_at_any_time_mirrors_exactly_the_engines_cached_blocks(seed):
-    rng = random.Random(seed)
-    log = CacheLog(max_changes=6)
-    cursor = ""
-    mirror = {}
-    lengths = {(letter * 8 * SIZE, salt): 0 for letter in "ab" for salt in ("", "secret")}
-    for _ in range(300):
-        (text, salt) = rng.choice([*lengths])
-        draw = rng.random()
-        if draw < 0.5 and lengths[text, salt] < 8:
-            log.apply([store(text, lengths[text, salt], salt)])
-            lengths[text, salt] += 1
-        elif draw < 0.8 and lengths[text, salt]:
-            lengths[text, salt] -= 1
-            log.apply([make_event("BlockRemoved", block_hashes=store(text, lengths[text, salt], salt).block_hashes)])
-        elif draw < 0.81:
-            log.apply([make_event("AllBlocksCleared")])
-            lengths = dict.fromkeys(lengths, 0)
-        else:
-            body = log.read(cursor)
-            assert b"secret" not in body
-            changes = msgspec.msgpack.decode(body, type=CacheChanges)
-            mirror = {name: block for name, block in mirror.items() if not changes.is_snapshot and name not in changes.removed}
-            mirror = mirror | changes.stored | changes.salted
-            cursor = changes.cursor
-            chains = (hash_blocks((salt,) * bool(salt), [*text.encode()], SIZE)[:n] for (text, salt), n in lengths.items())
-            assert sorted(mirror.values()) == sorted(block for chain in chains for block in chain)
-
-
-@pytest.mark.parametrize(("windows", "followed"), [((None, 64), 0), ((2, 2, None), 2), ((64, 128), 0)])
-def test_cache_feed_of_a_hybrid_model_lists_only_full_attention_blocks(windows, followed):
-    log = CacheLog(8, windows)
-    for group in range(len(windows)):
-        event = store(str(group) * SIZE, 0)
-        event.group_idx = group
-        log.apply([event])
-    stored = msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored
-    assert [*stored.values()] == hash_blocks((), [ord(str(followed))] * SIZE, SIZE)
-
-
-def test_block_is_listed_until_its_last_copy_is_removed():
-    log = CacheLog(8)
-    stored = store(PROMPT, 0)
-    log.apply([stored, stored])
-    for num_left in (1, 0):
-        log.apply([make_event("BlockRemoved", block_hashes=stored.block_hashes)])
-        assert len(msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored) == num_left
 
 
 def test_block_hashes_match_golden_values():
@@ -78,13 +22,12 @@ def test_block_hashes_match_golden_values():
 
 async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evictions(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
-    monkeypatch.setattr("kvferry._released.router.cache_feed._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e-6)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.evictions._MAX_AGE_SECONDS", 0)
-    logs = [CacheLog(64), CacheLog(64)]
+    feeds = [create_feed(), create_feed()]
     events = [store(PROMPT, index) for index in range(8)]
-    logs[1].apply(events)
-    async with vllm_cluster([{"cache_log": each} for each in logs], [{}]) as router:
+    feeds[1].log.apply(events)
+    async with vllm_cluster([{"cache_feed": each} for each in feeds], [{}]) as router:
         urls = [each.url for each in router.prefill]
         await router.until(lambda body: body["whole"] and all(body["prefill"].values()))
         vllm = router.cluster.router.backend.vllm
@@ -98,8 +41,8 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         model = vllm.monitors[urls[1]].instance.models[0]
         waiting = await vllm.prefixes.refine(Demand(model, engine=VLLM), {"model": model, "prompt": PROMPT}, {})
         assert waiting.refresh_hits().hit_ratios == {urls[1]: 8 * SIZE / len(PROMPT)}
-        logs[1].apply(make_event("BlockRemoved", block_hashes=each.block_hashes) for each in events[1:])
-        logs[0].apply(events[:4])
+        feeds[1].log.apply([make_event("BlockRemoved", block_hashes=each.block_hashes) for each in events[1:]])
+        feeds[0].log.apply(events[:4])
         await eventually(lambda: [*map(len, caches)] == [4, 1], "the router has read the changes")
         assert await route(PROMPT) == {urls[0]}
         assert Entry(waiting, "", 0.0).complete(waiting).hit_ratios == {urls[1]: SIZE / len(PROMPT)}
@@ -122,9 +65,9 @@ async def test_background_tokenization_of_a_long_turn_finishes_after_its_request
 
     monkeypatch.setattr(PrefixFinder, "_learn_turn", learn_late)
     prompt = "the quick fox ran " * 1600
-    logs = [CacheLog(64), CacheLog(64)]
-    logs[1].apply([store(prompt, index) for index in range(len(prompt) // SIZE)])
-    async with vllm_cluster([{"cache_log": each} for each in logs], [{"cache_log": CacheLog(64)}]) as router:
+    feeds = [create_feed(), create_feed()]
+    feeds[1].log.apply([store(prompt, index) for index in range(len(prompt) // SIZE)])
+    async with vllm_cluster([{"cache_feed": each} for each in feeds], [{"cache_feed": create_feed()}]) as router:
         await router.until(lambda body: body["whole"])
         cache = router.cluster.router.backend.vllm.monitors[router.prefill[1].url].cache
         await eventually(lambda: len(cache) == len(prompt) // SIZE, "the router has read the cache")
@@ -136,7 +79,7 @@ async def test_background_tokenization_of_a_long_turn_finishes_after_its_request
 
 
 async def test_size_of_a_cache_is_known_only_if_the_router_follows_it():
-    async with vllm_cluster([{"cache_log": CacheLog(64), "num_blocks": 100}], [{"num_blocks": 100}]) as router:
+    async with vllm_cluster([{"cache_feed": create_feed(), "num_blocks": 100}], [{"num_blocks": 100}]) as router:
         await router.until(lambda body: body["whole"])
         records = router.cluster.router.cluster.registry.records
         followed, other = (records[each.url].backlog.kv for each in (*router.prefill, *router.decode))
