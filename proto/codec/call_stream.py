@@ -60,7 +60,7 @@ class CallStream(Generic[Q, A]):
             raw = await self._stream.read()
             if isinstance(raw, bytes):
                 return wire.read(wire.message.FromString(strip_digest(raw, self._method.method, "")))
-        except (grpc.aio.BaseError, asyncio.InvalidStateError, ChecksumMismatchError, DecodeError, ValueError):
+        except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError, ChecksumMismatchError, DecodeError, ValueError):
             return None
         except asyncio.CancelledError:  # gRPC also raises this when the channel is closed.
             if is_caller_cancelled():

@@ -1,7 +1,5 @@
 """Builds vLLM's KV cache events without vLLM."""
 
-from types import SimpleNamespace
-
 from kvferry.bench.router.feed import MockFeed
 
 SIZE = 32
@@ -9,7 +7,7 @@ PROMPT = "0123456789abcdef" * 16
 
 
 def make_event(kind, **fields):
-    return type(kind, (SimpleNamespace,), {})(medium="GPU", lora_name=None, **fields)
+    return {"type": kind, "medium": "GPU", **fields}
 
 
 def store(text, index, salt=""):

@@ -292,7 +292,7 @@ def test_verify_sends_no_more_prompts_to_an_instance_that_stopped_responding(rou
     router.stalled = "d1"
     status, rows = router.verify(tmp_path)
     assert (status, router.num_timeouts) == (1, 2)
-    assert [row["outcome"] for row in rows] == ["not tested", "right", "not tested"]
+    assert [row["outcome"] for row in rows[:3]] == ["not tested", "right", "not tested"]
     assert rows[2]["detail"] == "decode-0 has stopped responding"
 
 

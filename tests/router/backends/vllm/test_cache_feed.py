@@ -41,7 +41,7 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         model = vllm.monitors[urls[1]].instance.models[0]
         waiting = await vllm.prefixes.refine(Demand(model, engine=VLLM), {"model": model, "prompt": PROMPT}, {})
         assert waiting.refresh_hits().hit_ratios == {urls[1]: 8 * SIZE / len(PROMPT)}
-        feeds[1].log.apply([make_event("BlockRemoved", block_hashes=each.block_hashes) for each in events[1:]])
+        feeds[1].log.apply([make_event("BlockRemoved", block_hashes=each["block_hashes"]) for each in events[1:]])
         feeds[0].log.apply(events[:4])
         await eventually(lambda: [*map(len, caches)] == [4, 1], "the router has read the changes")
         assert await route(PROMPT) == {urls[0]}
