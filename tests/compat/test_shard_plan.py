@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvferry._released.shards.plan import group_replicas
-from kvferry._released.shards.ranks import Rank
 from kvferry.errors import LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
+from kvferry.kvstore.daemon.tiers.shards.plan import group_replicas
+from kvferry.kvstore.daemon.tiers.shards.ranks import Rank
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
 from kvferry.node import ShardFormat
 

@@ -12,12 +12,12 @@ import grpc.aio
 import numpy as np
 import pytest
 
-from kvferry._released.shards import chains, ranks
 from kvferry.config import DaemonConfig
 from kvferry.control import Acquire, Empty, OpenPool, PoolPurpose
 from kvferry.keys import block_keys
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.tiers import objects
+from kvferry.kvstore.daemon.tiers.shards import chains, ranks
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.objects import bucket
 from kvferry.kvstore.objects.runs import folder_of

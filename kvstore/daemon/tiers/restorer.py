@@ -25,7 +25,8 @@ from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.types import OwnerId, request_of
 
 if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+    from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
+from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
 
@@ -76,8 +77,6 @@ class Restorer:
     def __post_init__(self) -> None:
         self._shards = None
         if self.disk is not None or self.objects is not None:
-            from kvferry._released.shards.source import ShardSource  # Code for earlier releases is loaded only on demand.
-
             self._shards = ShardSource(state=self.state, order=self.gate.order, disk=self.disk, objects=self.objects)
         # For each request that waits for a restore, the ID of the lease that protects its cached prefix from eviction meanwhile.
         self._leases: dict[OwnerId, OwnerId] = {}

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from kvferry._released.shards.plan import plan_slot, plan_slots
 from kvferry.common.logs import shown
 from kvferry.common.waiting import shield
 from kvferry.errors import LayoutMismatchError
@@ -23,6 +22,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.shards.plan import plan_slot, plan_slots
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.layout import Layout

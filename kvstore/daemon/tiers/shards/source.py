@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from kvferry._released.shards.chains import Chains, Named, NamedChains
-from kvferry._released.shards.ranks import Rank, Ranks
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
 from kvferry.kvstore.daemon.blocks.slots import BATCH_BYTES, SlotBuffer, fill
@@ -25,6 +23,8 @@ from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChains
+from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
@@ -228,7 +228,7 @@ class _Reader:
         if self._objects is None or run.stop % RUN_BLOCKS:
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
-        from kvferry._released.shards.bucket import read_run  # It needs the optional obstore package.
+        from kvferry.kvstore.daemon.tiers.shards.bucket import read_run  # It needs the optional obstore package.
 
         if (data := await read_run(self._objects, rank.folder, keys, size, self._started)) is None:
             return 0
