@@ -1,13 +1,15 @@
 """JSON encoding of node announcements, as stored in Redis.
 
-The parser validates known fields and accepts unknown ones, so that nodes of different releases can discover each other.
+The parser validates known fields and ignores unknown ones. A field that has its default value is omitted.
 """
 
 from __future__ import annotations
 
 import json
 from functools import lru_cache
-from typing import Any
+
+from msgspec import Struct, convert, to_builtins
+from msgspec.structs import asdict
 
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
@@ -15,138 +17,106 @@ from kvferry.layout import Layout
 from kvferry.node import EngineInfo, HandoffFormat, NodeInfo, WorkerInfo
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = ["node_from_json", "node_to_json"]
-
-_NODE: dict[str, type] = {"node": str, "incarnation": str, "control": str, "host": str, "unix": str, "tcp": str}
-_OPTIONAL: dict[str, type] = dict.fromkeys(
-    (
-        "sidecar",
-        "rack",
-        "key_salt",
-        "store_error",
-        "rdma_error",
-        "attach_error",
-        "loop_error",
-        "memory_error",
-        "report_error",
-    ),
-    str,
-)
-_ENGINE: dict[str, type] = {"kind": str, "url": str, "tp_size": int, "worker": dict}
-_WORKER: dict[str, type] = {
-    "role": str,
-    "target": str,
-    "model": str,
-    "model_dir": str,
-    "context": int,
-    "layout": str,
-    "fingerprint": str,
-}
-_WORKER_OPTIONAL: dict[str, type] = {"nvlink_domain": str, "device_path": str}
 # Parsed layouts and fingerprints are cached, because most nodes of a fleet have the same ones.
 _parse_layout = lru_cache(maxsize=64)(Layout.from_json)
 _parse_fingerprint = lru_cache(maxsize=64)(Fingerprint.from_json)
 
 
+class _Format(Struct):
+    layout: str
+    fingerprint: str
+
+
+class _Worker(Struct, omit_defaults=True):
+    role: Role
+    target: str
+    model: str
+    model_dir: str
+    context: int
+    layout: str
+    fingerprint: str
+    kv_settings: tuple[str, ...] = ()
+    target_format: _Format | None = None
+    resharded_format: _Format | None = None
+    nvlink_domain: str = ""
+    device_path: str = ""
+
+
+class _Engine(Struct):
+    kind: str
+    url: str
+    tp_size: int
+    worker: _Worker
+
+
+class _Node(Struct, omit_defaults=True):
+    node: NodeId
+    incarnation: Incarnation
+    control: str
+    host: str
+    unix: str
+    tcp: str
+    worker: _Worker | None = None
+    draining: bool = False
+    engine: _Engine | None = None
+    stalled_peers: tuple[str, ...] = ()
+    sidecar: str = ""
+    rack: str = ""
+    key_salt: str = ""
+    store_error: str = ""
+    rdma_error: str = ""
+    attach_error: str = ""
+    loop_error: str = ""
+    memory_error: str = ""
+    report_error: str = ""
+
+
+_ADDRESS_FIELDS = ("node", "incarnation", "host", "unix", "tcp")
+
+
 def node_to_json(node: NodeInfo) -> str:
-    return json.dumps(
-        {
-            "node": node.address.node,
-            "incarnation": node.address.incarnation,
-            "control": node.control,
-            "host": node.endpoint.host,
-            "unix": node.endpoint.unix,
-            "tcp": node.endpoint.tcp,
-            "worker": node.worker and _encode_worker(node.worker),
-            # The following fields are omitted when unset, because the oldest releases reject fields that they do not know.
-            **({"draining": True} if node.draining else {}),
-            **({"engine": _encode_engine(node.engine)} if node.engine else {}),
-            **({"stalled_peers": node.stalled_peers} if node.stalled_peers else {}),
-            **{name: value for name in _OPTIONAL if (value := getattr(node, name))},
-        }
-    )
+    fields = {name: getattr(node, name) for name in _Node.__struct_fields__ if name not in _ADDRESS_FIELDS}
+    fields["worker"] = node.worker and _encode_worker(node.worker)
+    if engine := node.engine:
+        fields["engine"] = _Engine(engine.kind, engine.url, engine.tp_size, _encode_worker(engine.worker))
+    address = node.address
+    endpoint = node.endpoint
+    stored = _Node(address.node, address.incarnation, host=endpoint.host, unix=endpoint.unix, tcp=endpoint.tcp, **fields)
+    return json.dumps(to_builtins(stored))
 
 
 def node_from_json(text: str | bytes) -> NodeInfo:
     """Parse the output of :func:`node_to_json`. Raises ValueError if it is malformed."""
-    raw = json.loads(text)
-    worker, draining = (raw.pop("worker", None), raw.pop("draining", False)) if isinstance(raw, dict) else (None, False)
-    _require_shape({"draining": draining}, {"draining": bool})
-    _require_shape(raw, _NODE)
-    optional = {name: raw.get(name, "") for name in _OPTIONAL}
-    _require_shape(optional, _OPTIONAL)
-    return NodeInfo(
-        address=NodeAddress(NodeId(raw["node"]), Incarnation(raw["incarnation"])),
-        control=raw["control"],
-        endpoint=DataEndpoint(host=raw["host"], unix=raw["unix"], tcp=raw["tcp"]),
-        worker=None if worker is None else _decode_worker(worker),
-        draining=draining,
-        engine=None if raw.get("engine") is None else _decode_engine(raw["engine"]),
-        stalled_peers=_read_strings(raw, "stalled_peers"),
-        **optional,
-    )
+    stored = convert(json.loads(text), _Node)
+    fields = {name: value for name, value in asdict(stored).items() if name not in _ADDRESS_FIELDS}
+    fields["worker"] = stored.worker and _decode_worker(stored.worker)
+    if engine := stored.engine:
+        fields["engine"] = EngineInfo(engine.kind, engine.url, engine.tp_size, _decode_worker(engine.worker))
+    endpoint = DataEndpoint(host=stored.host, unix=stored.unix, tcp=stored.tcp)
+    return NodeInfo(address=NodeAddress(stored.node, stored.incarnation), endpoint=endpoint, **fields)
 
 
-def _encode_engine(engine: EngineInfo) -> dict[str, Any]:
-    return {"kind": engine.kind, "url": engine.url, "tp_size": engine.tp_size, "worker": _encode_worker(engine.worker)}
+def _encode_worker(worker: WorkerInfo) -> _Worker:
+    fields = {name: getattr(worker, name) for name in _Worker.__struct_fields__}
+    fields["layout"] = worker.layout.to_json()
+    fields["fingerprint"] = worker.fingerprint.to_json()
+    fields["target_format"] = _encode_format(worker.target_format)
+    fields["resharded_format"] = _encode_format(worker.resharded_format)
+    return _Worker(**fields)
 
 
-def _decode_engine(raw: Any) -> EngineInfo:
-    _require_shape(raw, _ENGINE)
-    return EngineInfo(raw["kind"], raw["url"], raw["tp_size"], _decode_worker(raw["worker"]))
+def _decode_worker(stored: _Worker) -> WorkerInfo:
+    fields = asdict(stored)
+    fields["layout"] = _parse_layout(stored.layout)
+    fields["fingerprint"] = _parse_fingerprint(stored.fingerprint)
+    fields["target_format"] = _decode_format(stored.target_format)
+    fields["resharded_format"] = _decode_format(stored.resharded_format)
+    return WorkerInfo(**fields)
 
 
-def _encode_worker(worker: WorkerInfo) -> dict[str, Any]:
-    return {
-        "role": worker.role.value,
-        "target": worker.target,
-        "model": worker.model,
-        "model_dir": worker.model_dir,
-        "context": worker.context,
-        "layout": worker.layout.to_json(),
-        "fingerprint": worker.fingerprint.to_json(),
-        **({"kv_settings": worker.kv_settings} if worker.kv_settings else {}),
-        **({"target_format": _encode_format(worker.target_format)} if worker.target_format else {}),
-        **({"resharded_format": _encode_format(worker.resharded_format)} if worker.resharded_format else {}),
-        **{name: value for name in _WORKER_OPTIONAL if (value := getattr(worker, name))},
-    }
+def _encode_format(kv_format: HandoffFormat | None) -> _Format | None:
+    return _Format(kv_format.layout.to_json(), kv_format.fingerprint.to_json()) if kv_format else None
 
 
-def _decode_worker(raw: Any) -> WorkerInfo:
-    _require_shape(raw, _WORKER)
-    optional = {name: raw.get(name, "") for name in _WORKER_OPTIONAL}
-    _require_shape(optional, _WORKER_OPTIONAL)
-    return WorkerInfo(
-        role=Role(raw["role"]),
-        target=raw["target"],
-        model=raw["model"],
-        model_dir=raw["model_dir"],
-        context=raw["context"],
-        layout=_parse_layout(raw["layout"]),
-        fingerprint=_parse_fingerprint(raw["fingerprint"]),
-        kv_settings=_read_strings(raw, "kv_settings"),
-        target_format=_decode_format(raw["target_format"]) if "target_format" in raw else None,
-        resharded_format=_decode_format(raw["resharded_format"]) if "resharded_format" in raw else None,
-        **optional,
-    )
-
-
-def _encode_format(kv_format: HandoffFormat) -> dict[str, str]:
-    return {"layout": kv_format.layout.to_json(), "fingerprint": kv_format.fingerprint.to_json()}
-
-
-def _decode_format(raw: Any) -> HandoffFormat:
-    _require_shape(raw, {"layout": str, "fingerprint": str})
-    return HandoffFormat(_parse_layout(raw["layout"]), _parse_fingerprint(raw["fingerprint"]))
-
-
-def _read_strings(raw: dict[str, Any], name: str) -> tuple[str, ...]:
-    values = raw.get(name, [])
-    if not isinstance(values, list) or not all(isinstance(each, str) for each in values):
-        raise ValueError(f"{name} is not a list of strings")
-    return tuple(values)
-
-
-def _require_shape(raw: Any, shape: dict[str, type]) -> None:
-    if not isinstance(raw, dict) or any(type(raw.get(name)) is not kind for name, kind in shape.items()):
-        raise ValueError(f"not an object with the fields {', '.join(f'{name}: {kind.__name__}' for name, kind in shape.items())}")
+def _decode_format(stored: _Format | None) -> HandoffFormat | None:
+    return HandoffFormat(_parse_layout(stored.layout), _parse_fingerprint(stored.fingerprint)) if stored else None
