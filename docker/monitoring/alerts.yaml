@@ -96,7 +96,9 @@ groups:
           description: The dashboard names the instance, rank, layer, block and source. Run kvferry verify.
 
       - alert: KvferryChecksumMismatch
-        expr: increase(kvferry_sidecar_receives_total{outcome="checksum_mismatch"}[15m]) > 0
+        expr: |
+          increase(kvferry_sidecar_receives_total{outcome="checksum_mismatch"}[15m]) > 0
+          or increase(kvferry_sidecar_block_reads_total{outcome="checksum_mismatch"}[15m]) > 0
         labels:
           severity: critical
         annotations:

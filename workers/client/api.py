@@ -107,7 +107,7 @@ class Client(BaseClient):
         return self._shares_store(timeout).result()
 
     def put_value(self, key: str | bytes, value: object, *, retention_seconds: float = 0.0, timeout: float | None = None) -> None:
-        """Store a bytes-like object or a contiguous host tensor, in place of the key's earlier value on this sidecar."""
+        """Store a bytes-like object or a contiguous host tensor, in place of the key's earlier value."""
         self._put_values([key], [value], retention_seconds, timeout).result()
 
     def put_values(
@@ -151,13 +151,13 @@ class Client(BaseClient):
         return self._lookup_values(keys, timeout).result()
 
     def delete_value(self, key: str | bytes, *, timeout: float | None = None) -> bool:
-        """Remove a value from this sidecar's memory and disk, once its reads have ended. Return whether any of it was there."""
+        """Remove a value from every reachable sidecar. Return whether this sidecar had any of it."""
         return self._delete_values([key], timeout).result()[0]
 
     def delete_values(self, keys: Keys, *, timeout: float | None = None) -> list[bool]:
-        """Delete the key-value entries ``keys`` from this sidecar's memory and disk.
+        """Delete the key-value entries ``keys`` from the memory and disk of every reachable sidecar.
 
-        Return for each key whether the sidecar had stored its value, even in part.
+        Return for each key whether this sidecar had stored its value, even in part.
         """
         return self._delete_values(keys, timeout).result()
 
