@@ -35,7 +35,7 @@ async def host(tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
     async def attach(nbytes=None):
         async def is_vacant():
-            return node.session_or_none is None
+            return node.state.session_or_none is None
 
         await eventually(is_vacant, "the previous worker has left")
         info = replace(worker_info(layout=LAYOUT.sized(nbytes)), target="") if nbytes else worker_info()

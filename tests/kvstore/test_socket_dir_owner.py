@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
+from kvferry._released.vllm import endpoint
 from kvferry.control import OpenRank
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.daemon.attachment.sockets import SocketDir
-from kvferry.workers.vllm import endpoint
 from kvferry.workers.vllm.settings import Settings
 
 

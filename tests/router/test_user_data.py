@@ -65,9 +65,6 @@ def test_uuid_of_every_content_part_is_scoped_to_its_tenant(build, padding):
     assert sanitize(build(part | {"uuid": None})) == build(part | {"uuid": None})
     with pytest.raises(InvalidRequestError, match="uuid: must be a string"):
         sanitize(build(part | {"uuid": 7}))
-    released = read(bytearray(json.dumps(body).encode()))
-    bodies.drop_cache_ids(released)
-    assert json.loads(bytes(splice(released))) == build(part)
 
 
 def scope(uuid, tenant):

@@ -30,7 +30,7 @@ from kvferry.kvstore.daemon.blocks import store as store_module
 from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.replication import hot_prefixes as demand
+from kvferry.kvstore.daemon.replication import peers as demand
 from kvferry.kvstore.daemon.replication import peers as shares_module
 from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService

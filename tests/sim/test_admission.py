@@ -41,7 +41,7 @@ async def send(world, num_chunks=4, tenant="", max_tokens=1, delay=0.0, timeout=
                 pass
     except OverloadedError as overloaded:
         error = str(overloaded)
-    return Result(world.clock.now() - now, run.ttft_seconds, run.permit.retry_after, error)
+    return Result(world.clock.now() - now, run.progress.ttft_seconds, run.permit.retry_after, error)
 
 
 def flood(world, count, interval=0.001, **request):

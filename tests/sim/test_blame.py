@@ -68,7 +68,7 @@ async def check_bad_client(seed, world):
             await misbehave(world, rng)
             await asyncio.sleep(rng.choice((0, 2)))
             run = await world.complete()
-            assert (run.attempts, run.pair.is_aggregated) == (1, False), "another client paid"
+            assert (run.attempts, run.position.pair.is_aggregated) == (1, False), "another client paid"
 
 
 async def check_faulty_instance(seed, world):

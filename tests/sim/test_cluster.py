@@ -141,6 +141,6 @@ def test_hot_prefixes_are_replicated_between_nodes_under_random_faults(monkeypat
         faults = without(drawn.faults, "misfit")
         result = run(replace(drawn, places=places, requests=50, faults=faults, placement=Placement.LOAD), kept)
         assert not result.violations, f"seed {seed}"
-        copies += sum(host.node.replicas for host in worlds.pop().hosts.values() if host.node is not None)
+        copies += sum(host.node.reads.num_replicas for host in worlds.pop().hosts.values() if host.node is not None)
     assert copies
     assert any(replaced)

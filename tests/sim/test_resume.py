@@ -435,7 +435,7 @@ def test_failover_skips_instances_that_refuse_to_resume_the_stream(simulate):
             engine.refuses_trails = True
         source.fault = "dead"
         [run] = await running
-        assert run.pair.decode.name == matching.name
+        assert run.position.pair.decode.name == matching.name
         assert world.list_blamed() == {source.name}
 
     names = tuple(f"d{number}" for number in range(8))

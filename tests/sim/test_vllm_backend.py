@@ -65,7 +65,7 @@ def test_long_prefill_is_not_mistaken_for_a_hung_instance(simulate, has_metrics)
         for _ in range(8):
             await world.complete()
         run = await world.complete("x" * 400)
-        assert (run.attempts, round(run.ttft_seconds, -1), world.list_unready()) == (1, 100, [])
+        assert (run.attempts, round(run.progress.ttft_seconds, -1), world.list_unready()) == (1, 100, [])
 
     simulate(scenario)
 

@@ -29,7 +29,8 @@ class SmallBatch(Engine):
 
 def run(scenario, **options):
     async def main(world):
-        Admission(replace(world.config, **options), world.cluster)
+        parts = {name: getattr(world.cluster, name) for name in ("catalog", "clock", "gate", "ids", "metrics", "registry")}
+        Admission(replace(world.config, **options), **parts)
         await scenario(world)
 
     simulate(main, prefill=("p0",), decode=("d0",), engine=SmallBatch)

@@ -425,7 +425,7 @@ class World:
         except KvferryError as error:
             asked.error = error
         finally:
-            asked.cached_tokens = (run.cached_tokens or 0) if run.attempts == 1 else 0  # Retries find their own blocks.
+            asked.cached_tokens = (run.stats.cached_tokens or 0) if run.attempts == 1 else 0  # Retries find their own blocks.
             asked.ended_at = self.loop.time()
             whole = "whole" if asked.tokens in asked.expected else "not whole"
             self.log(f"{asked.job.id} has {len(asked.tokens)} of {asked.job.sampling.max_tokens} tokens: {asked.error or whole}")
@@ -489,7 +489,7 @@ class World:
     def _quiet(self) -> bool:
         """All pools are there, and whole."""
         for host in self.hosts.values():
-            life = host.node.generation_or_none if host.node is not None else None
+            life = host.node.state.generation_or_none if host.node is not None else None
             if life is None or life.store.counts().free != life.store.layout.blocks:
                 return False
         return True
@@ -497,9 +497,9 @@ class World:
     def _located(self) -> bool:
         """The directory has the first keys and the anchors of what the nodes store, and nothing that they lack (I6)."""
         stored = {
-            host.node.address: host.node.store_or_none.changes(-1).events
+            host.node.address: host.node.state.store_or_none.changes(-1).events
             for host in self.hosts.values()
-            if host.node is not None and host.node.store_or_none is not None
+            if host.node is not None and host.node.state.store_or_none is not None
         }
         placements = self._listed._placements
         for address, inventory in placements._inventories.items():
@@ -513,7 +513,7 @@ class World:
 
     def _shown(self) -> str:
         """Who holds blocks."""
-        lives = {name: host.node.generation_or_none for name, host in self.hosts.items() if host.node is not None}
+        lives = {name: host.node.state.generation_or_none for name, host in self.hosts.items() if host.node is not None}
         return "; ".join(
             f"{name}: " + (f"{life.store.counts()} {[h.owner for h in life.store.holdings()]}" if life else "no pool")
             for name, life in lives.items()
@@ -523,17 +523,17 @@ class World:
         """What the nodes' books have of hand-offs."""
         found = []
         for name, host in self.hosts.items():
-            if host.node is None or host.node.generation_or_none is None:
+            if host.node is None or host.node.state.generation_or_none is None:
                 continue  # which was said before
-            engine = host.node.generation_or_none.engine
-            store = host.node.generation_or_none.store
+            engine = host.node.state.generation_or_none.engine
+            store = host.node.state.generation_or_none.store
             left = {
                 "bytes on their way": engine._credit.used,
                 "hand-offs": sum(len(link._handoffs) for link in engine._links.values()),
                 "pushes": len(host.node.pushes._live),
                 "grants": len(store._grants),
                 "waiters": len(host.node.incoming._waiters),
-                "windows": len(host.node.generation_or_none.receiver._windows),  # type: ignore[attr-defined]
+                "windows": len(host.node.state.generation_or_none.receiver._windows),  # type: ignore[attr-defined]
             }
             found += [f"{name} has {count} {what}" for what, count in left.items() if count]
         return found
@@ -545,7 +545,7 @@ class World:
             await asyncio.sleep(0.25)
             late = {}
             for name, host in self.hosts.items():
-                life = host.node.generation_or_none if host.node is not None else None
+                life = host.node.state.generation_or_none if host.node is not None else None
                 if life is None or host.daemon is None or host.daemon.life is not Life.RUNNING:
                     continue
                 due = life.store._pool.next_deadline()

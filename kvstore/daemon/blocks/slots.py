@@ -137,25 +137,21 @@ class SlotBuffers:
         self.group_batches = max(1, min(_MAX_GROUP_BATCHES, _MAX_BATCH_SLOTS // slots))
         self._first = SlotBuffer(layout, slot_bytes, slots, stored)
         self._free = [self._first]
-        self._num_lent = 0
-        self._returned = threading.Condition()
+        self._lock = threading.Lock()
 
     @contextlib.contextmanager
     def borrow(self) -> Iterator[SlotBuffer]:
-        with self._returned:
+        with self._lock:
             buffer = self._free.pop() if self._free else self._first.over(allocate_buffer(len(self._first.memory)))
-            self._num_lent += 1
         try:
             yield buffer
         finally:
-            with self._returned:
+            with self._lock:
                 self._free.append(buffer)
-                self._num_lent -= 1
-                self._returned.notify_all()
 
     def clear(self) -> None:
         """Zero the I/O buffers that no thread is using, because they may still contain the bytes of erased blocks."""
-        with self._returned:
+        with self._lock:
             for buffer in self._free:
                 buffer.memory.fill(0)
 

@@ -22,11 +22,11 @@ from kvferry.kvstore.daemon.pools.holds import Holds
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.types import OwnerId, request_of
 
 if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
-from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
 

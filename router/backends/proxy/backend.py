@@ -83,7 +83,6 @@ class ProxyBackend(ABC, Generic[M]):
         self._require_listing = cluster.require_listing
         self._shared = cluster.shared
         self._suspensions = cluster.suspensions
-        self._cluster = cluster  # Only for the released attribute ``cluster``.
         self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
         cluster.flights.route_listeners.append(self._record_route)
         self.misses = MissLedger(

@@ -52,7 +52,7 @@ class ReferenceBackend:
         self._get_directory_error = cluster.get_directory_error
         self._registry = cluster.registry
         self._spawn = cluster.spawn
-        self._cluster = cluster  # Only for the released attribute ``cluster``.
+        self.cluster = cluster
         self.index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
         self._tokenizers = tokenizers
         self._max_failovers = max_failovers

@@ -28,8 +28,8 @@ async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[Embedded
             found.append(daemon)
         yield directory, found
         for daemon in found:
-            if daemon.node.generation_or_none is not None:
-                daemon.node.generation_or_none.store.check_invariants()
+            if daemon.node.state.generation_or_none is not None:
+                daemon.node.state.generation_or_none.store.check_invariants()
 
 
 async def store(worker: Worker, owner: str, keys: list[BlockKey], seed: int) -> np.ndarray:

@@ -47,7 +47,7 @@ class Shelf:
         has = min(self.blocks, len(keys))
         if has <= stored:
             return stored
-        store = self.node.generation.store
+        store = self.node.state.generation.store
         owner = OwnerId(f"shelf-{len(self.asked)}")
         store.seal(owner, store.acquire(owner, keys[:has], has).blocks, keys[:has])
         store.release(owner)
@@ -55,8 +55,8 @@ class Shelf:
 
 
 def all_free(node: CachePool) -> bool:
-    node.generation.store.check_invariants()
-    return node.generation.store.counts().free == BLOCKS
+    node.state.generation.store.check_invariants()
+    return node.state.generation.store.counts().free == BLOCKS
 
 
 @pytest.fixture

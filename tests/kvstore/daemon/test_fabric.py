@@ -58,7 +58,7 @@ async def test_driver_counters_reach_metrics_and_diagnosis(tmp_path, packets, co
         monitor.watch_ports(discover(tmp_path))
         await monitor.refresh()
     assert metrics.registry.get_sample_value("rdma_events_total", {"port": "nic/1", "event": event}) == 70
-    found = monitor.diagnose(600, port="nic/1")
+    found = classify(monitor.get_deltas(600, port="nic/1"))
     assert found.cause is cause
     assert found.evidence[0].endswith(": 70 in 1,000 packets")
     assert monitor.get_deltas(600, port="other/1") == monitor.get_deltas(0) == {}
@@ -84,10 +84,10 @@ async def test_rdma_faults_are_diagnosed_from_netlink_counters_if_the_pods_sysfs
     for _ in range(2):
         totals.update(increases)
         await monitor.refresh()
-    found = monitor.diagnose(600, port="nic/1")
+    found = classify(monitor.get_deltas(600, port="nic/1"))
     assert found.cause is cause
     assert [line.startswith(evidence) for line in found.evidence] == ([True] if evidence else [])
-    assert not monitor.diagnose(600, peer="over TCP").evidence
+    assert not classify(monitor.get_deltas(600, peer="over TCP")).evidence
 
 
 def test_port_counters_survive_resets_and_failed_reads(tmp_path):

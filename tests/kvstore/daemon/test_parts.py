@@ -115,10 +115,11 @@ async def test_announcer_survives_a_directory_outage_and_logs_it_once(
 async def test_node_change_is_announced_to_the_directory_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announcer_module, "ANNOUNCE_SECONDS", 1000.0)
     directory = FlakyDirectory()
-    announcer = Announcer(directory, lambda: NODE)
+    changed = asyncio.Event()
+    announcer = Announcer(directory, lambda: NODE, changed=changed)
     task = asyncio.create_task(announcer.run())
     await directory.next_call()
-    announcer.changed()
+    changed.set()
     await directory.next_call()
     assert directory.calls == 2
     task.cancel()
@@ -126,11 +127,12 @@ async def test_node_change_is_announced_to_the_directory_at_once(monkeypatch: py
 
 async def test_task_that_registers_the_node_in_the_directory_stops_if_cancelled_while_waking_up() -> None:
     directory = FlakyDirectory()
-    announcer = Announcer(directory, lambda: NODE)
+    changed = asyncio.Event()
+    announcer = Announcer(directory, lambda: NODE, changed=changed)
     task = asyncio.create_task(announcer.run())
     await directory.next_call()
     await asyncio.sleep(0)
-    announcer.changed()
+    changed.set()
     await asyncio.sleep(0)
     task.cancel()
     done, _ = await asyncio.wait({task}, timeout=30)

@@ -77,7 +77,7 @@ async def test_sidecar_reports_a_ranks_attach_error_until_that_rank_attaches_or_
         sidecar = await cluster.sidecar("d")
 
         async def is_vacant():
-            return sidecar.session_or_none is None
+            return sidecar.state.session_or_none is None
 
         await expect_refusal(tmp_path, rank=1, tp_size=2)
         async with attach(tmp_path, tp_size=2):

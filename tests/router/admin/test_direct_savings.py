@@ -71,6 +71,7 @@ async def test_announced_domains_reach_placement_and_the_dashboard(fleet):
     )
     statuses = {"p": sent, "d": replace(sent, info=instances["d"].node, handoffs=())}
     members = [Member(name, [Pool(name, "", status)]) for name, status in statuses.items()]
-    [link] = describe_cluster(cluster, members, {}, ()).links
+    parts = {name: getattr(cluster, name) for name in ("get_directory_error", "loading", "peers", "registry", "shared")}
+    [link] = describe_cluster(members, {}, (), **parts).links
     assert link.state == "ready"
     assert link.suggestion.startswith(f"{ON_NVLINK} d,")

@@ -78,17 +78,18 @@ def test_forwarded_body_references_the_clients_buffer_without_a_copy_until_it_is
 
 def test_escaped_or_duplicate_json_keys_cannot_bypass_request_sanitizing():
     hidden = rb'"kv_transfer_params":{"a":"EVIL"},"kv_tr\u0061nsfer_params" : "EVIL","pad":"%b"' % LONG.encode()
-    part = rb'{"uuid":"EVIL","\u0075uid" :"EVIL","text":"\"uuid\":1\\","uuid":["EVIL"]}'
+    part = rb'{"uuid":"EVIL","\u0075uid" :"EVIL","text":"\"uuid\":1\\","uuid":"EVIL"}'
     text = (
         rb'{"cache_salt":"EVIL",%b,"vllm_x\u0061rgs":{%b},"sampling_params":{%b,"extra_args":{%b}},"cache_s\u0061lt":"a",'
         rb'"messages":[{"content":[%b],"c\u006fntent":[[%b]],"pad":"%b"}],"unknown":[{"output":%b,"pad":"%b"}]}'
     ) % (hidden, hidden, hidden, hidden, part, part, LONG.encode(), part, LONG.encode())
     body = read(text)
     bodies.drop_transfer_params(body)
-    bodies.drop_cache_ids(body)
+    scope_media_ids(body, "a")
     sent = bytes(splice(body))
-    assert b"EVIL" not in sent
-    assert (json.loads(sent)["cache_salt"], json.loads(sent)["messages"][0]["content"]) == ("a", [[{"text": '"uuid":1\\'}]])
+    assert b'"EVIL"' not in sent
+    [[part]] = json.loads(sent)["messages"][0]["content"]
+    assert (json.loads(sent)["cache_salt"], part["text"]) == ("a", '"uuid":1\\')
 
     body = read(rb'{"messages":[{"content":[{"uuid":"EVIL","\u0075uid" : "EVIL"}],"pad":"%b"}]}' % LONG.encode())
     scope_media_ids(body, "a")

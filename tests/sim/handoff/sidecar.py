@@ -84,16 +84,16 @@ class Sidecar:
         counts = {}
         for number, pool in enumerate(self.pools):
             channel = self.connector._ranks[number].channel
-            store = pool.generation.store
+            store = pool.state.generation.store
             counts[f"offers in pool {number}"] = not channel.exchange.offers.is_empty
             counts[f"fills in pool {number}"] = not channel.exchange.fills.is_empty
             counts[f"held loads in pool {number}"] = channel.exchange.holds
-            export = self._world.exports.get(pool.session)
+            export = self._world.exports.get(pool.state.session)
             counts[f"device grants in pool {number}"] = export and export.windows
             counts[f"pushes in pool {number}"] = pool.pushes.num_in_flight
             counts[f"holds in pool {number}"] = store.counts().free != store.layout.blocks
-            counts[f"expected windows in pool {number}"] = pool.generation.receiver.expected
-            counts[f"bytes in flight in pool {number}"] = pool.generation.engine._credit.used
+            counts[f"expected windows in pool {number}"] = pool.state.generation.receiver.expected
+            counts[f"bytes in flight in pool {number}"] = pool.state.generation.engine._credit.used
         counts["calls to peers"] = any(peer.calls for peer in self.connector._peers._peers.values())
         counts["calls from peers"] = any(caller._calls for caller in self.connector._callers._callers)
         return [f"{self.process.name} has {what}" for what, count in counts.items() if count]
@@ -128,7 +128,7 @@ class Sidecar:
             pool.detach(session)
 
     def _export_device(self, pool, session):
-        rank = pool.generation.receiver.rank
+        rank = pool.state.generation.receiver.rank
         port = _Port(self._world, self.process, Identity(pool.address, rank.layout, session.worker.fingerprint), rank.cache, rank)
         transport = SimTransport(self._world.data, Path.TCP, port)
         if self.spec.direct is Direct.BROKEN:

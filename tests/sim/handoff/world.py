@@ -393,7 +393,7 @@ class World:
 
         def accept():
             pool = sidecar.pools[int(number)]
-            if pool.worker_or_none and pool.session.number == hello.attachment:
+            if pool.state.worker_or_none and pool.state.session.number == hello.attachment:
                 sidecar.connector.open_channel(pool, theirs, marks, hello.max_staged)
             else:
                 theirs.close()

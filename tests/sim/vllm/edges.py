@@ -79,7 +79,7 @@ class _Sockets:
 
         def accept():
             pool = sidecar.pools.get(sock.pool)
-            if pool and pool.worker_or_none and pool.session.number == hello.attachment:
+            if pool and pool.state.worker_or_none and pool.state.session.number == hello.attachment:
                 sidecar.connector.open_channel(pool, theirs, marks, hello.max_staged)
             else:
                 theirs.close()

@@ -69,7 +69,7 @@ class Sidecar:
             if rank.takes_offers:
                 counts[f"offers of rank {rank.info.rank}"] = not rank.channel.exchange.offers.is_empty
         for name, pool in self.pools.items():
-            if (store := pool.store_or_none) is not None:
+            if (store := pool.state.store_or_none) is not None:
                 counts[f"holds in {name}"] = store.ask(lambda blocks, _: blocks.owners())
         return [f"{self.process.name} has {what}" for what, count in counts.items() if count]
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from kvferry.kvstore.daemon.fabric import FabricMonitor
-from kvferry.transfer.fabric.diagnosis import Cause
+from kvferry.transfer.fabric.diagnosis import Cause, classify
 
 SINK = """
 import socket
@@ -65,7 +65,7 @@ async def test_injected_tcp_fault_is_diagnosed_with_the_right_cause(network, req
             sock.sendall(bytes(1 << 20))
             sock.recv(1)
             await monitor.refresh()
-    diagnosis = monitor.diagnose(600, peer="decode")
+    diagnosis = classify(monitor.get_deltas(600, peer="decode"))
     print(diagnosis)
     assert diagnosis.cause is cause
-    assert monitor.diagnose(600, peer="another").cause is None
+    assert classify(monitor.get_deltas(600, peer="another")).cause is None

@@ -76,7 +76,7 @@ async def test_stopping_worker_finishes_its_engine_step_before_it_detaches_from_
         worker = asyncio.create_task(main._serve(config, model, path))
         async with asyncio.timeout(10):
             await ready.wait()
-        channel = rpc.connect(daemon.node.worker.target)
+        channel = rpc.connect(daemon.node.state.worker.target)
         work = PrefillWork(RequestId("r"), NO_NAMESPACE, tuple(range(20)), SamplingParams(), None)
         answer = asyncio.create_task(anext(rpc.stream(channel, api.PREFILL, work, 10.0, "worker")))
         assert await asyncio.to_thread(begun.wait, 10)

@@ -12,7 +12,7 @@ from kvferry.control import EvictPrompt, ListPrompts
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.blocks import catalog
 from kvferry.kvstore.daemon.blocks.catalog import Catalog
-from kvferry.kvstore.daemon.rpc import blocks
+from kvferry.kvstore.daemon.cache import admin as blocks
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored

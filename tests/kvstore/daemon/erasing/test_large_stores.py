@@ -63,7 +63,7 @@ def record(monkeypatch):
 
 def fill(node, num_blocks, tenant="acme"):
     """Store conversations of 255 blocks that share a system prompt, and return the number of stored blocks."""
-    store = node.generation.store
+    store = node.state.generation.store
     for number in range(num_blocks // 256):
         keys = SYSTEM_PROMPT + make_keys(number, 255)
         store.seal("filler", store.acquire("filler", keys, len(keys), tenant).blocks, keys)
@@ -84,11 +84,11 @@ def test_erase_zeroes_only_the_blocks_that_have_had_data_since_they_were_last_ze
 def test_erase_zeroes_once_what_an_earlier_model_may_have_written(erase, open_store, attach, record, head_dim, num_zeroed):
     worker, node = open_store()
     fill(node, 256)
-    arena = node.generation.regions.memory(0)
+    arena = node.state.generation.regions.memory(0)
     is_same_layout = head_dim == TINY.layout.head_dim
     arena[: 8 if is_same_layout else NUM_BLOCKS * TINY.layout.block_bytes] = 1
     worker.close()
-    wait_until(lambda: node.session_or_none is None)
+    wait_until(lambda: node.state.session_or_none is None)
     later = replace(TINY, fingerprint=Fingerprint("m", "later", "float32"), layout=replace(TINY.layout, head_dim=head_dim))
     attach(worker.sidecar, worker=later)
     zeroed = record(SlotBuffer, "empty", lambda *arguments: len(arguments[-1]))
@@ -153,7 +153,7 @@ def test_request_for_an_erased_system_prompt_misses_without_evicting_all_of_its_
 def test_duplicate_of_an_erased_block_is_not_cached_when_its_writer_releases_it(erase, open_store, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._PATIENCE_SECONDS", 0.0)
     worker, node = open_store()
-    store = node.generation.store
+    store = node.state.generation.store
     blocks = {owner: store.acquire(owner, SYSTEM_PROMPT, 1, "acme").blocks for owner in ("first", "second")}
     for owner, own in blocks.items():
         store.seal(owner, own, SYSTEM_PROMPT)

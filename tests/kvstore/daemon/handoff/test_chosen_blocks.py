@@ -56,7 +56,7 @@ async def ends(tmp_path: Path) -> AsyncIterator[Ends]:
             Worker(target.socket_dir, engine(Role.DECODE, POOL)) as decode,
         ):
             yield Ends(prefill, decode, target)
-            target.node.generation.store.check_invariants()
+            target.node.state.generation.store.check_invariants()
         for daemon in (source, target):
             await daemon.close()
 
@@ -153,18 +153,18 @@ async def test_cached_blocks_are_discarded_when_an_engine_that_allocates_its_own
         async with Worker(daemon.socket_dir, worker_info(Role.STORE)) as store:
             await store.seal(owner, (await store.acquire(owner, 1)).blocks, keys)
         await eventually(lambda: all_free(daemon), "left")
-        assert daemon.node.last_generation.store.find(keys) != (None,)
+        assert daemon.node.state.last_generation.store.find(keys) != (None,)
         async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)) as of_engine:
             assert of_engine.layout == store.layout
-            assert daemon.node.last_generation.store.find(keys) == (None,)
+            assert daemon.node.state.last_generation.store.find(keys) == (None,)
             with pytest.raises(ProtocolError, match="the engine manages block allocation"):
                 await of_engine.acquire(owner, 1)
-            before = daemon.node.last_generation
+            before = daemon.node.state.last_generation
 
         async def is_detached() -> bool:
             return daemon.node.doorbell() is None
 
         await eventually(is_detached, "left")
         async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)):
-            assert daemon.node.last_generation is not before, "whose peers may still write"
+            assert daemon.node.state.last_generation is not before, "whose peers may still write"
         await daemon.close()

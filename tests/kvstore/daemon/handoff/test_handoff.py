@@ -59,8 +59,8 @@ async def pair(tmp_path: FilePath) -> AsyncIterator[Pair[LocalDaemon]]:
         await target.start()
         yield Pair(source, target, directory)
         for daemon in (source, target):
-            if daemon.node.generation_or_none is not None:
-                daemon.node.generation_or_none.store.check_invariants()
+            if daemon.node.state.generation_or_none is not None:
+                daemon.node.state.generation_or_none.store.check_invariants()
             await daemon.close()
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvferry.kvstore.daemon.links.port_activity import Carriers, read_byte_counts
+from kvferry.kvstore.daemon.links.port_activity import Carriers, _compute_rates, read_byte_counts
 from kvferry.transfer.fabric import netlink
 
 
@@ -27,9 +27,9 @@ def test_cross_traffic_rate_is_computed_from_port_counters_without_the_probes_ow
 
     before = read(0, 1000, 1000)
     after = read(2, 2000, 1100)
-    assert after.compute_cross_rate(before, "mlx5_0/1", sent=2000) == pytest.approx(950)
-    assert after.compute_cross_rate(before, "mlx5_0/1", sent=4000) == 200
-    assert read(4, 0, 0).compute_cross_rate(after, "mlx5_0/1") == 0, "the counters were reset"
+    assert max(_compute_rates(before, after, "mlx5_0/1", 2000, 0)) == pytest.approx(950)
+    assert max(_compute_rates(before, after, "mlx5_0/1", 4000, 0)) == 200
+    assert max(_compute_rates(after, read(4, 0, 0), "mlx5_0/1", 0, 0)) == 0, "the counters were reset"
 
 
 def test_link_flap_count_accumulates_and_resets_once_the_carrier_is_stable(monkeypatch):

@@ -57,7 +57,7 @@ async def test_callback_runs_on_the_thread_that_ends_an_incoming_transfer_withou
     with mock.patch.object(asyncio.get_running_loop(), "call_soon_threadsafe") as wake:
         for grant in grants:
             thread = threading.Thread(
-                target=pool.generation.store.revoke, args=(grant.grant, grant.epoch, CancelledByCallerError("revoked"))
+                target=pool.state.generation.store.revoke, args=(grant.grant, grant.epoch, CancelledByCallerError("revoked"))
             )
             thread.name = grant.request
             thread.start()
@@ -67,7 +67,7 @@ async def test_callback_runs_on_the_thread_that_ends_an_incoming_transfer_withou
 
 
 async def test_blocks_of_a_cancelled_incoming_transfer_are_not_reused_until_the_senders_writes_have_stopped(pool):
-    store = pool.generation.store
+    store = pool.state.generation.store
     grant = receive(pool)
     store._ledger.windows.close_window.return_value = False
     assert not store.conclude(grant)
@@ -88,7 +88,7 @@ async def test_receive_into_invalid_blocks_is_refused_and_holds_no_blocks(pool, 
 
 
 async def test_new_receive_wakes_the_timeout_task_only_if_it_expires_before_the_next_check(pool):
-    store = pool.generation.store
+    store = pool.state.generation.store
     with mock.patch.object(store, "expire", wraps=store.expire) as expire:
         receive(pool)
         await asyncio.sleep(0.02)
@@ -101,7 +101,7 @@ async def test_new_receive_wakes_the_timeout_task_only_if_it_expires_before_the_
 
 async def test_worker_detach_runs_session_end_callbacks_once_and_then_fails_pending_receives(pool):
     events = []
-    session = pool.session
+    session = pool.state.session
     pool.incoming.watch(receive(pool).grant, lambda: events.append("grant failed"))
 
     def ended():

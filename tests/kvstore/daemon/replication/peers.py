@@ -41,5 +41,5 @@ async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncItera
         yield found
         for daemon in found:
             await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
-            assert daemon.node.generation_or_none is not None
-            daemon.node.generation_or_none.store.check_invariants()
+            assert daemon.node.state.generation_or_none is not None
+            daemon.node.state.generation_or_none.store.check_invariants()

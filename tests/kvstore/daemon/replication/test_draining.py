@@ -137,7 +137,7 @@ async def test_drain_says_that_a_successor_needs_an_attached_worker(tmp_path: Fi
 
 def has_no_worker(daemon):
     async def check():
-        return daemon.node.session_or_none is None
+        return daemon.node.state.session_or_none is None
 
     return check
 
@@ -163,7 +163,7 @@ async def test_drain_that_times_out_has_moved_the_most_valuable_blocks_and_says_
         Worker(tmp_path / "new", worker_info()) as target,
     ):
         await store(source, "pinned", KEYS[14:], seed=1)
-        old.node.generation.store.ask(lambda pool, _: pool.pin(KEYS[15:], Pin.SOFT))
+        old.node.state.generation.store.ask(lambda pool, _: pool.pin(KEYS[15:], Pin.SOFT))
         await store(source, "older", KEYS[8:11], seed=2)
         pages = await store(source, "latest", KEYS[:6], seed=3)
         await workers_listed(tmp_path, 2)

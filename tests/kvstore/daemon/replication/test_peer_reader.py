@@ -58,7 +58,7 @@ def test_peer_read_caches_only_the_blocks_before_the_first_failed_range(
     store.check_invariants()
     assert store.counts().free == LAYOUT.blocks
     assert store.counts().cached == whole
-    assert store.stored_prompts(()) == ((tuple(KEYS[:whole]),) if whole else ())
+    assert store.ask(lambda pool, _: pool.stored_prompts()) == ((tuple(KEYS[:whole]),) if whole else ())
     if whole:
         store.acquire(OwnerId("others"), (), LAYOUT.blocks - 1)
         assert store.find(KEYS[:1]) != (None,), "the beginning goes last"

@@ -128,7 +128,7 @@ async def test_peer_connection_that_opens_after_its_read_timed_out_is_used_by_th
             hurried.setattr(progress, "_BASE_SECONDS", 1.0)
             hurried.setattr(neighbours, "_MAX_READS", 1)
             assert (await worker.acquire(OwnerId("first"), 4, KEYS[:4])).cached_blocks == 0
-        await eventually(lambda: asyncio.to_thread(there.node.generation.engine.is_linked, here.node.address), "linked")
+        await eventually(lambda: asyncio.to_thread(there.node.state.generation.engine.is_linked, here.node.address), "linked")
         assert (await worker.acquire(OwnerId("second"), 4, KEYS[:4])).cached_blocks == 4
 
 
@@ -141,7 +141,7 @@ async def test_peer_read_of_one_tenant_evicts_no_blocks_of_another(tmp_path: Fil
         Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
     ):
         await store(source, "chat", KEYS[:4], seed=1)
-        pool = here.node.generation.store._pool
+        pool = here.node.state.generation.store._pool
         pool._table.set_quotas({reader: 4})
         others = [BlockKey(number.to_bytes(16, "big")) for number in range(1, worker.layout.blocks - 3)]
         for namespace, keys in ((Namespace("other"), others), (reader, KEYS[8:12])):
@@ -177,7 +177,7 @@ async def test_fetch_from_a_peer_is_a_cache_miss_if_its_write_access_to_the_dest
 
     async def lends(lender: ReadServer, pull: StorePull, ticket: Ticket, *rest: Any) -> PullAnswer:
         grant = ticket.grant
-        assert here.node.generation.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
+        assert here.node.state.generation.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
         return await lend(lender, pull, ticket, *rest)
 
     monkeypatch.setattr(ReadServer, "serve", lends)
@@ -357,7 +357,8 @@ async def test_different_parts_of_a_prefix_are_read_from_several_peers_at_once(
         assert np.array_equal(worker.pages()[:, :, list(found.blocks[:8])], pages)
         assert (await here.status()).reads == (ReadCount("complete", Path.TCP, 2, 8),)
         await worker.release(OwnerId("r"))
-        assert here.node.generation.store.stored_prompts(()) == (tuple(KEYS[:8]),), "they are one prompt"
+        prompts = here.node.state.generation.store.ask(lambda pool, _: pool.stored_prompts())
+        assert prompts == (tuple(KEYS[:8]),), "they are one prompt"
 
 
 @pytest.mark.parametrize("hanging", ["a", "b"])
@@ -421,7 +422,7 @@ async def test_stripe_of_a_killed_peer_is_read_from_another(tmp_path: FilePath, 
 
         monkeypatch.setattr(Puller, "_request", answered)
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
-        store_here = here.node.generation.store
+        store_here = here.node.state.generation.store
         async with asyncio.timeout(30):
             while not has_first_part_begun(store_here):  # noqa: ASYNC110
                 await asyncio.sleep(0)

@@ -86,7 +86,7 @@ class Halting(Disk):
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
     ) -> int:
-        store = self.node.generation.store
+        store = self.node.state.generation.store
         half = self.blocks // 2
         blocks = store.acquire(owner, keys, len(keys)).blocks
         came(len(blocks), 0)
@@ -106,7 +106,7 @@ def engine(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
     sending = FakeEngine()
     sending.handoff.room.set()
-    node.state.generation_or_none = replace(node.last_generation, engine=cast("Engine", sending))
+    node.state.generation_or_none = replace(node.state.last_generation, engine=cast("Engine", sending))
     return sending
 
 
@@ -134,7 +134,7 @@ async def test_peer_reads_are_sent_in_the_store_traffic_class_unless_they_reques
 ) -> None:
     """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
     for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
-        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
+        node.state.generation.store.ask(lambda pool, _: pool.evict(KEYS))
         halting = Halting(node, 4)
         halting.open.set()
         if where == "memory":
@@ -153,7 +153,7 @@ async def test_transfer_to_a_peer_is_aborted_if_the_disk_restores_only_part_of_t
     halting.open.set()
     assert await lend == PullAnswer(2)
     assert engine.handoff.aborted_with is not None
-    assert node.generation.store.counts().quarantined == 4
+    assert node.state.generation.store.counts().quarantined == 4
     engine.handoff.fall_quiet()
     await node.pushes.quiet()
     assert all_free(node)
@@ -169,8 +169,8 @@ async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
     lend = asyncio.create_task(lending(node, halting).serve(*wanted(4, 120.0)))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
     if leaves == "worker":
-        assert node.session_or_none is not None
-        node.detach(node.session_or_none)
+        assert node.state.session_or_none is not None
+        node.detach(node.state.session_or_none)
     elif leaves == "reader":
         lend.cancel()
     else:
@@ -180,15 +180,15 @@ async def test_reader_that_leaves_during_a_disk_read_holds_no_blocks(
         assert [type(each) for each in await asyncio.gather(lend, return_exceptions=True)] == [answer]
     engine.handoff.fall_quiet()
     await node.pushes.quiet()
-    node.last_generation.store.check_invariants()
-    assert node.last_generation.store.counts().free == BLOCKS
+    node.state.last_generation.store.check_invariants()
+    assert node.state.last_generation.store.counts().free == BLOCKS
 
 
 async def test_prefix_is_still_evicted_from_its_end_after_a_peer_reads_only_its_last_blocks(
     node: CachePool, engine: FakeEngine
 ) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
-    store = node.generation.store
+    store = node.state.generation.store
     owner = OwnerId("writer")
     for keys in (KEYS[:4], KEYS[4:6]):
         store.seal(owner, store.acquire(owner, (), len(keys)).blocks, keys)
@@ -219,7 +219,7 @@ async def test_stalled_readers_together_hold_at_most_half_of_the_free_blocks(nod
         assert await lender.serve(*wanted(1, 0.1, first=4)) == PullAnswer(0)
     patient = asyncio.create_task(lender.serve(*wanted(1, 120.0, first=4)))
     await asyncio.sleep(0.05)
-    assert node.generation.store.counts().free == BLOCKS // 2
+    assert node.state.generation.store.counts().free == BLOCKS // 2
     engine.handoff.result.set_result(REPORT)
     assert await asyncio.gather(*stalled) == [PullAnswer(2, report=REPORT)] * 2
     assert await patient == PullAnswer(1, report=REPORT), "they have given their blocks back"
@@ -249,7 +249,7 @@ async def test_full_pool_serves_each_reader_up_to_an_equal_share(node, engine, m
 
 
 async def test_peer_read_from_disk_leaves_half_of_the_free_blocks_for_local_requests(node: CachePool) -> None:
-    store = node.generation.store
+    store = node.state.generation.store
     store.acquire(OwnerId("own"), (), 2)
     assert await lending(node, disk(node, BLOCKS)).serve(*wanted(BLOCKS, 5.0)) == PullAnswer(3)
     store.release(OwnerId("own"))
@@ -262,7 +262,7 @@ async def test_disk_that_is_slower_than_computing_is_skipped_for_a_while(node: C
     lender = lending(node, slow)
 
     async def lend(saved_seconds: float | None) -> int:
-        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
+        node.state.generation.store.ask(lambda pool, _: pool.evict(KEYS))
         return (await lender.serve(*wanted(4, 5.0, saved_seconds))).num_found
 
     assert await lend(0.01) == 2, "nobody knows yet"
@@ -284,7 +284,7 @@ async def test_peer_read_skips_the_disk_if_no_worker_is_attached_or_the_engine_a
     node: CachePool, why: str
 ) -> None:
     never = disk(node, 4)
-    attendance = node.session_or_none
+    attendance = node.state.session_or_none
     assert attendance is not None
     if why == "no worker":
         node.detach(attendance)

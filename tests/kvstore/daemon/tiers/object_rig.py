@@ -45,7 +45,7 @@ class World:
         endpoint = DataEndpoint("h", "/d", "t:1")
         self.node = CachePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None)
         self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
-        self.tier = ObjectTier(self.node, self.arena, Bucket(url, clock), clock)
+        self.tier = ObjectTier(self.arena, Bucket(url, clock), clock, state=self.node.state, costs=self.node.costs)
 
     async def attach(self, model: str) -> None:
         worker = WorkerInfo(Role.PREFILL, "t:1", model, "/nowhere", 64, LAYOUT, Fingerprint(model, "r", "float32"))
@@ -53,7 +53,7 @@ class World:
 
     @property
     def store(self) -> Store:
-        return self.node.generation.store
+        return self.node.state.generation.store
 
     def content(self, blocks: Sequence[BlockId]) -> bytes:
         pool = self.arena.reshape(LAYOUT.layers, LAYOUT.tensors, BLOCKS, LAYOUT.page_bytes)

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.errors import ConfigError, InvalidRequestError, PeerUnavailableError
+from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
 from kvferry.kvstore.daemon.blocks import slots
@@ -46,6 +46,10 @@ KEYS = tuple(BlockKey(bytes([number + 1]) * 16) for number in range(BLOCKS))
 W = OwnerId("r/prefill")
 READER = Namespace("reader")
 DISK_BYTES = 16 * 4160
+
+
+def create_tier(node, *arguments, **options):
+    return DiskTier(*arguments, state=node.state, gate=node.gate, **options)
 
 
 class Gate:
@@ -86,12 +90,12 @@ class World:
     async def restart(self) -> None:
         """The tier alone, which finds what the one before has left on disk."""
         await self.stop()
-        self.tier = DiskTier(self.node, self.arena, DiskFolder(self.folder), DISK_BYTES)
+        self.tier = create_tier(self.node, self.arena, DiskFolder(self.folder), DISK_BYTES)
         self.running = asyncio.create_task(self.tier.run())
 
     @property
     def store(self) -> Store:
-        return self.node.generation.store
+        return self.node.state.generation.store
 
     def content(self, blocks: Sequence[BlockId]) -> bytes:
         pool = self.arena.reshape(LAYOUT.layers, LAYOUT.tensors, BLOCKS, LAYOUT.page_bytes)
@@ -133,7 +137,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     )
     attendance, _ = await node.attach(WORKER)
     arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
-    tier = DiskTier(node, arena, DiskFolder(tmp_path / "disk"), DISK_BYTES)
+    tier = create_tier(node, arena, DiskFolder(tmp_path / "disk"), DISK_BYTES)
     running = asyncio.create_task(tier.run())
     gate = Gate(monkeypatch)
     made = World(node, tier, tmp_path / "disk", arena, gate, attendance, running)
@@ -147,7 +151,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 async def test_disk_tier_creates_no_files_for_a_pool_whose_blocks_the_engine_allocates(world: World, tmp_path: Path) -> None:
     await world.stop()
     world.node.state.is_engine_managed = True
-    world.tier = DiskTier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
+    world.tier = create_tier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
     world.running = asyncio.create_task(world.tier.run())
     assert await world.tier.find_format_dirs() == ()
     assert not list(unused.iterdir())
@@ -213,36 +217,6 @@ async def test_tenant_that_floods_the_disk_stays_within_its_quota_and_evicts_no_
     await flood(world.tier)
     await world.restart()
     await flood(world.tier)
-
-
-async def test_eviction_waits_for_a_running_disk_read_and_also_removes_the_blocks_that_it_restored(world: World) -> None:
-    """What was read back for somebody meanwhile goes too, and nothing comes back after it."""
-    await world.keep(5)
-    with pytest.raises(InvalidRequestError, match="5 stored blocks"):
-        await world.tier.evict("0")
-    world.gate.open.clear()
-    bringing = asyncio.create_task(world.tier.bring(KEYS[:3], 0))
-    assert await asyncio.to_thread(world.gate.reached.wait, 10)
-    evicting = asyncio.create_task(world.tier.evict(KEYS[4].hex()))
-    await asyncio.sleep(0)
-    world.gate.open.set()
-    assert (await bringing, await evicting) == (3, 5)
-    assert await world.tier.bring(KEYS[:5], 0) == 0
-    assert world.store.counts().cached == 0
-
-
-async def test_eviction_raises_if_a_disk_error_may_have_left_the_blocks_on_disk(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fails(*_: object) -> None:
-        raise OSError(5, "broken")
-
-    await world.keep(2)
-    monkeypatch.setattr(DiskFiles, "forget", fails)
-    with pytest.raises(PeerUnavailableError, match="may still be on disk"):
-        await world.tier.evict(KEYS[0].hex())
-    with pytest.raises(PeerUnavailableError, match=r"may still be on disk.*broken"):
-        await world.tier.evict(KEYS[0].hex())
 
 
 async def test_nothing_is_restored_for_a_worker_that_has_left(world: World) -> None:
@@ -485,7 +459,7 @@ async def test_disk_directories_of_two_engines_open_as_one_tier_and_a_delete_rem
     own = await store_chain(world, b"own", 2)
     for num_found in (3, 0):
         await world.stop()
-        world.tier = DiskTier(world.node, world.arena, DiskFolder(second), DISK_BYTES, more_folders=[DiskFolder(world.folder)])
+        world.tier = create_tier(world.node, world.arena, DiskFolder(second), DISK_BYTES, more_folders=[DiskFolder(world.folder)])
         world.running = asyncio.create_task(world.tier.run())
         world.store.acquire(W, (), BLOCKS)
         world.store.release(W)
@@ -607,7 +581,7 @@ async def test_all_blocks_reach_the_disk_even_if_writing_pauses_between_batches(
 
 async def test_pinned_prefix_is_written_to_disk_at_once_and_outlasts_newer_prefixes(world: World) -> None:
     await world.stop()
-    world.tier = DiskTier(world.node, world.arena, DiskFolder(world.folder), DISK_BYTES, DiskWrite.BACK)
+    world.tier = create_tier(world.node, world.arena, DiskFolder(world.folder), DISK_BYTES, DiskWrite.BACK)
     world.running = asyncio.create_task(world.tier.run())
     world.store.seal(W, world.store.acquire(W, (), 3).blocks, KEYS[:3])
     world.store.release(W)

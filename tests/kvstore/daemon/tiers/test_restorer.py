@@ -23,6 +23,10 @@ from tests.kvstore.daemon.small_node import (
 )
 
 
+def create_restorer(node, *arguments):
+    return Restorer(*arguments, state=node.state, holds=node.holds, gate=node.gate, disk=node.disk, objects=node.objects)
+
+
 def shelf(node: CachePool, blocks: int, *, is_open: bool = True) -> Shelf:
     made = Shelf(node, blocks)
     if is_open:
@@ -38,19 +42,19 @@ async def test_each_storage_tier_is_asked_only_for_the_blocks_that_earlier_tiers
     disk = shelf(node, 2)
     neighbours = shelf(node, 4)
     never = shelf(node, 4)
-    got = await Restorer(node, [disk, neighbours, never], disk).acquire(request())
+    got = await create_restorer(node, [disk, neighbours, never], disk).acquire(request())
     assert (len(got.blocks), got.cached_blocks, got.restored) == (5, 4, (2, 2, 0))
     assert (disk.asked, neighbours.asked, never.asked) == ([(4, 0)], [(4, 2)], [])
-    assert [holding.owner for holding in node.generation.store.holdings()] == ["r/prefill"], "the lease is over"
-    node.generation.store.release(OwnerId("r/prefill"))
+    assert [holding.owner for holding in node.state.generation.store.holdings()] == ["r/prefill"], "the lease is over"
+    node.state.generation.store.release(OwnerId("r/prefill"))
     assert all_free(node)
 
 
 async def test_restored_blocks_cannot_be_evicted_while_their_request_waits_for_another_tier(node: CachePool) -> None:
     """Others want all blocks while a second source is still at work."""
-    store = node.generation.store
+    store = node.state.generation.store
     slow = shelf(node, 0, is_open=False)
-    asking = asyncio.create_task(Restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
+    asking = asyncio.create_task(create_restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
     await slow.reached.wait()
     store.acquire(OwnerId("greedy"), (), 6)
     with pytest.raises(OutOfBlocksError):
@@ -62,7 +66,7 @@ async def test_restored_blocks_cannot_be_evicted_while_their_request_waits_for_a
 
 async def test_concurrent_requests_for_a_prefix_share_one_restore(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
-    restoring = Restorer(node, [source])
+    restoring = create_restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
     await source.reached.wait()
     source.open.set()
@@ -72,7 +76,7 @@ async def test_concurrent_requests_for_a_prefix_share_one_restore(node: CachePoo
 
 async def test_waiting_requests_do_not_repeat_a_restore_that_found_nothing(node: CachePool) -> None:
     source = shelf(node, 0, is_open=False)
-    restoring = Restorer(node, [source])
+    restoring = create_restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
     await source.reached.wait()
     source.open.set()
@@ -82,7 +86,7 @@ async def test_waiting_requests_do_not_repeat_a_restore_that_found_nothing(node:
 
 async def test_second_request_restores_a_shared_prefix_itself_if_the_request_restoring_it_is_cancelled(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
-    restoring = Restorer(node, [source])
+    restoring = create_restorer(node, [source])
     first, second = (asyncio.create_task(restoring.acquire(request(name, KEYS[:2], 2))) for name in "ab")
     await source.reached.wait()
     first.cancel()
@@ -95,17 +99,17 @@ async def test_restore_from_a_slow_tier_times_out_and_keeps_the_blocks_already_r
     node: CachePool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
-    got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
+    got = await create_restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
-    node.generation.store.release(OwnerId("r/prefill"))
+    node.state.generation.store.release(OwnerId("r/prefill"))
     assert all_free(node)
 
 
 async def test_no_storage_tier_is_queried_if_the_pool_has_no_room_for_the_request(node: CachePool) -> None:
     source = shelf(node, 4)
-    node.generation.store.acquire(OwnerId("other"), (), 4)
+    node.state.generation.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):
-        await Restorer(node, [source]).acquire(request())
+        await create_restorer(node, [source]).acquire(request())
     assert source.asked == []
 
 
@@ -116,7 +120,7 @@ async def test_request_cancelled_during_a_kv_restore_fails_at_once_and_leaks_no_
 ) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     source = shelf(node, 4, is_open=False)
-    restoring = Restorer(node, [source])
+    restoring = create_restorer(node, [source])
     asking = asyncio.create_task(restoring.acquire(request()))
     await source.reached.wait()
     if leaves == "owner":
@@ -134,7 +138,7 @@ async def test_request_cancelled_during_a_kv_restore_fails_at_once_and_leaks_no_
 async def test_request_that_skips_peer_fetch_does_not_stop_a_concurrent_request_from_fetching(node: CachePool) -> None:
     disk = shelf(node, 0, is_open=False)
     peers = shelf(node, 2)
-    restorer = Restorer(node, [disk, peers], disk)
+    restorer = create_restorer(node, [disk, peers], disk)
     recomputing = asyncio.create_task(restorer.acquire(Acquire(OwnerId("a/prefill"), KEYS[:2], 2, skip_peer_fetch=True)))
     fetching = asyncio.create_task(restorer.acquire(request("b/prefill", KEYS[:2], 2)))
     await disk.reached.wait()

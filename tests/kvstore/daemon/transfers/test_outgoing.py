@@ -104,7 +104,7 @@ async def test_unrenewed_lease_expires_and_frees_its_blocks_once_reads_have_ende
     assert world.store.expire(world.pushes.owners()) is None
     assert world.store.counts().quarantined == 3, "a peer may still read them"
     with pytest.raises(ProtocolError, match="in quarantine"):
-        world.store.renew(hung, 5.0)
+        world.store.ask(lambda pool, now: pool.renew(hung, now + 5.0))
     world.engine.handoff.result.set_result(REPORT)
     assert await moving == REPORT
     assert world.store.counts().cached == 3

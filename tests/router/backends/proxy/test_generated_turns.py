@@ -99,8 +99,10 @@ class Router:
     def __init__(self, instances, clock):
         self.cluster = Cluster(None, None, clock, Metrics())
         self.turns = defaultdict(list)  # The time and length of each turn, by the conversation's first message.
-        self.finder = finder.PrefixFinder(self.cluster, is_predictive=True)
-        monitors = [ProxyMonitor(each, each.role, self.cluster, "vllm") for each in instances]
+        names = "clock", "directory", "erased", "get_directory_error", "metrics", "registry", "rng", "spawn"
+        self.finder = finder.PrefixFinder(is_predictive=True, **{name: getattr(self.cluster, name) for name in names})
+        parts = {name: getattr(self.cluster, name) for name in ("catalog", "clock", "registry", "scheduler")}
+        monitors = [ProxyMonitor(each, each.role, "vllm", **parts) for each in instances]
         for monitor in monitors:
             monitor._update(models=("tiny",))
         self.cluster.registry.set_instances([each.instance for each in monitors], clock.now())
