@@ -29,7 +29,6 @@ __all__ = [
     "Extend",
     "FetchBlocks",
     "FindBlocks",
-    "HandOver",
     "Lease",
     "ListPrompts",
     "OpenGrant",
@@ -43,8 +42,6 @@ __all__ = [
     "PrefillOutput",
     "PrefillWork",
     "PromptKeys",
-    "Pull",
-    "Pulled",
     "PushOpen",
     "RankPools",
     "ReadBlocks",
@@ -52,7 +49,6 @@ __all__ = [
     "ReservePart",
     "RevokeGrant",
     "Seal",
-    "Segment",
     "TakeOver",
 ]
 
@@ -266,7 +262,6 @@ class OpenRank:
         kind: The engine's protocol, such as "vllm".
         rank: Pipeline stage * ``tp_size`` + tensor-parallel rank.
         local_rank: The rank's index among those that share this sidecar.
-        num_shards: Number of KV head shards per rank.
         wants_store: Whether the rank would use a store pool.
         dp_rank: Distinguishes the data-parallel engines of one API server.
         num_store_ranks: Number of ranks that share the rank's store pool, or 0 for a pool of its own.
@@ -281,7 +276,6 @@ class OpenRank:
     rank: int
     local_rank: int
     tp_size: int
-    num_shards: int
     wants_store: bool
     pp_size: int = 1
     dp_rank: int = 0
@@ -516,23 +510,6 @@ class Receive:
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
-    """One of the ``num_segments`` grants in which an engine receives a prompt. The grant counts all earlier blocks as cached.
-
-    The whole prompt has ``num_blocks`` blocks, of which the engine had ``num_cached`` before the hand-off.
-    """
-
-    number: int
-    num_segments: int
-    num_cached: int
-    num_blocks: int
-
-    def qualify(self, request: RequestId) -> RequestId:
-        """Return the request ID under which a sidecar tracks this segment."""
-        return RequestId(f"{request}#s{self.number}") if self.number else request
-
-
-@dataclass(frozen=True, slots=True)
 class Piece:
     """A piece of a prompt's KV that a sender packs into a hand-off.
 
@@ -548,63 +525,6 @@ class Piece:
     first_unit: int
     unit_step: int
     num_units: int
-
-
-@dataclass(frozen=True, slots=True)
-class HandOver:
-    """A decode engine's request to a prefill engine to send a prompt's KV.
-
-    Attributes:
-        request: The request ID from ``kv_transfer_params``.
-        early: True if prefill and decode were dispatched concurrently, so the prefill may not have started.
-        part: Index of the requested KV head shard across all ranks. 0 if each rank has a single shard.
-        digest: Digest of the prompt as the decode engine sees it.
-        rank: The prefill rank, numbered as in :class:`OpenRank`, of the data-parallel engine ``dp_rank``.
-        reader: This request's index among the ``num_readers`` that the rank receives for the prompt.
-        num_readers: If 0, the ticket and ``part`` imply the rank, which receives one request per shard.
-        is_redundant: Another rank sends the same KV, so this one only releases its copy.
-        num_missing: Number of trailing blocks to send from each KV cache group. If empty, the grant implies them.
-        segment: Set if the decode engine receives through a staging pool.
-        pieces: What to pack into the grant's blocks, if they are not the prompt's own. The segment then has no blocks, so that
-            a peer that does not know this field refuses it.
-    """
-
-    request: RequestId
-    ticket: Ticket
-    early: bool = False
-    part: int = 0
-    digest: bytes = b""
-    rank: int = 0
-    dp_rank: int = 0
-    reader: int = 0
-    num_readers: int = 0
-    is_redundant: bool = False
-    num_missing: tuple[int, ...] = ()
-    segment: Segment | None = None
-    pieces: tuple[Piece, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class Pull:
-    """A client's request for blocks [first_block, end_block) of a hand-off. Without a ticket it only waits for them."""
-
-    name: RequestId
-    local_rank: int = 0
-    num_blocks: int = 0
-    first_block: int = 0
-    end_block: int = 0
-    ticket: Ticket | None = None
-    weight_version: str = ""
-    abort: bool = False
-    note: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class Pulled:
-    """The response to :class:`Pull`. The last segment carries the sender's ``metadata``."""
-
-    report: HandoffReport | None = None
-    metadata: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

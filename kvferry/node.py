@@ -146,6 +146,7 @@ class NodeInfo:
         attach_error: Why the sidecar refused a rank of its engine that has not attached since. Set only on the primary pool.
         loop_error: Which of the sidecar's background loops are failing. Set only on the primary pool.
         stalled_peers: The data or control addresses to which the sidecar's TCP makes no progress. Set only on the primary pool.
+        unreachable_peers: The data addresses to which the sidecar cannot open a hand-off channel. Set only on the primary pool.
         report_error: Why the directory lacks some of the pool's blocks. Set only in announcements.
         memory_error: Why a store of the sidecar has stopped growing short of its size. Set only on the primary pool.
     """
@@ -166,6 +167,7 @@ class NodeInfo:
     stalled_peers: tuple[str, ...] = ()
     report_error: str = ""
     memory_error: str = ""
+    unreachable_peers: tuple[str, ...] = ()
 
     @property
     def state(self) -> NodeState:
@@ -353,3 +355,10 @@ class NodeStatus:
     reuse: Reuse | None = None
     client_salts: tuple[str, ...] = ()
     former_worker: WorkerInfo | None = None
+
+
+def describe_unreachable_peers(node: NodeInfo) -> str:
+    """Return the warning about a sidecar that announces ``unreachable_peers``."""
+    first, *others = node.unreachable_peers
+    more = f" and {len(others)} more" if others else ""
+    return f"{node.address.node} cannot reach the data port {first}{more}, so it gets no KV from there"

@@ -1399,7 +1399,6 @@ class OpenRankRequest(_message.Message):
     LOCAL_RANK_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
     TP_SIZE_FIELD_NUMBER: _builtins.int
-    NUM_SHARDS_FIELD_NUMBER: _builtins.int
     WANTS_STORE_FIELD_NUMBER: _builtins.int
     PP_SIZE_FIELD_NUMBER: _builtins.int
     DP_RANK_FIELD_NUMBER: _builtins.int
@@ -1415,8 +1414,6 @@ class OpenRankRequest(_message.Message):
     """The rank's index among those that share this sidecar."""
     rank: _builtins.int
     tp_size: _builtins.int
-    num_shards: _builtins.int
-    """Number of KV head shards per rank."""
     wants_store: _builtins.bool
     pp_size: _builtins.int
     """Number of pipeline stages. 0 means 1."""
@@ -1440,7 +1437,6 @@ class OpenRankRequest(_message.Message):
         local_rank: _builtins.int = ...,
         rank: _builtins.int = ...,
         tp_size: _builtins.int = ...,
-        num_shards: _builtins.int = ...,
         wants_store: _builtins.bool = ...,
         pp_size: _builtins.int = ...,
         dp_rank: _builtins.int = ...,
@@ -1453,7 +1449,7 @@ class OpenRankRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "supports_growth", b"supports_growth", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "supports_growth", b"supports_growth", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3450,47 +3446,6 @@ class AwaitGrantResponse(_message.Message):
 Global___AwaitGrantResponse: _TypeAlias = AwaitGrantResponse  # noqa: Y015
 
 @_typing.final
-class AwaitLayersRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    GRANT_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    grant: _builtins.int
-    epoch: _builtins.int
-    def __init__(
-        self,
-        *,
-        grant: _builtins.int = ...,
-        epoch: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "grant", b"grant"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AwaitLayersRequest: _TypeAlias = AwaitLayersRequest  # noqa: Y015
-
-@_typing.final
-class AwaitLayersResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LAYERS_FIELD_NUMBER: _builtins.int
-    layers: _builtins.int
-    def __init__(
-        self,
-        *,
-        layers: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["layers", b"layers"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AwaitLayersResponse: _TypeAlias = AwaitLayersResponse  # noqa: Y015
-
-@_typing.final
 class PushRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3555,61 +3510,6 @@ class PushResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PushResponse: _TypeAlias = PushResponse  # noqa: Y015
-
-@_typing.final
-class ReceiveRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REQUEST_FIELD_NUMBER: _builtins.int
-    TOKENS_FIELD_NUMBER: _builtins.int
-    BLOCKS_FIELD_NUMBER: _builtins.int
-    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
-    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
-    request: _builtins.str
-    tokens: _builtins.int
-    cached_tokens: _builtins.int
-    """Number of leading tokens that are already present. Must be a multiple of the block size."""
-    timeout_seconds: _builtins.float
-    @_builtins.property
-    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The destination blocks in token order. The engine keeps them until the call ends."""
-
-    def __init__(
-        self,
-        *,
-        request: _builtins.str = ...,
-        tokens: _builtins.int = ...,
-        blocks: _abc.Iterable[_builtins.int] | None = ...,
-        cached_tokens: _builtins.int = ...,
-        timeout_seconds: _builtins.float = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cached_tokens", b"cached_tokens", "request", b"request", "timeout_seconds", b"timeout_seconds", "tokens", b"tokens"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReceiveRequest: _TypeAlias = ReceiveRequest  # noqa: Y015
-
-@_typing.final
-class ReceiveResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TICKET_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def ticket(self) -> _types_pb2.Ticket: ...
-    def __init__(
-        self,
-        *,
-        ticket: _types_pb2.Ticket | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReceiveResponse: _TypeAlias = ReceiveResponse  # noqa: Y015
 
 @_typing.final
 class AwaitEvictionsRequest(_message.Message):

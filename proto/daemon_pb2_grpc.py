@@ -1075,20 +1075,10 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantResponse.FromString,
                 _registered_method=True)
-        self.AwaitLayers = channel.unary_stream(
-                '/kvferry.v1.AttachmentService/AwaitLayers',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitLayersRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitLayersResponse.FromString,
-                _registered_method=True)
         self.Push = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/Push',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.PushRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.PushResponse.FromString,
-                _registered_method=True)
-        self.Receive = channel.unary_stream(
-                '/kvferry.v1.AttachmentService/Receive',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ReceiveRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReceiveResponse.FromString,
                 _registered_method=True)
         self.AwaitEvictions = channel.unary_stream(
                 '/kvferry.v1.AttachmentService/AwaitEvictions',
@@ -1220,25 +1210,9 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AwaitLayers(self, request, context):
-        """Stream the number of complete leading layers of a grant. The stream ends, without a final count, when the grant completes or
-        fails.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Push(self, request, context):
         """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
         Cancellation aborts the hand-off.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Receive(self, request, context):
-        """Let a peer write engine-allocated blocks. The only response is the ticket. The stream ends when all pages have arrived, or
-        with an error once no write can reach the blocks. Releasing the request's decode side revokes the grant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1390,20 +1364,10 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitGrantResponse.SerializeToString,
             ),
-            'AwaitLayers': grpc.unary_stream_rpc_method_handler(
-                    servicer.AwaitLayers,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitLayersRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitLayersResponse.SerializeToString,
-            ),
             'Push': grpc.unary_unary_rpc_method_handler(
                     servicer.Push,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.PushRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.PushResponse.SerializeToString,
-            ),
-            'Receive': grpc.unary_stream_rpc_method_handler(
-                    servicer.Receive,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReceiveRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ReceiveResponse.SerializeToString,
             ),
             'AwaitEvictions': grpc.unary_stream_rpc_method_handler(
                     servicer.AwaitEvictions,
@@ -1682,33 +1646,6 @@ class AttachmentService(object):
             _registered_method=True)
 
     @staticmethod
-    def AwaitLayers(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/AwaitLayers',
-            kvferry_dot_proto_dot_daemon__pb2.AwaitLayersRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.AwaitLayersResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Push(request,
             target,
             options=(),
@@ -1725,33 +1662,6 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/Push',
             kvferry_dot_proto_dot_daemon__pb2.PushRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.PushResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Receive(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/Receive',
-            kvferry_dot_proto_dot_daemon__pb2.ReceiveRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.ReceiveResponse.FromString,
             options,
             channel_credentials,
             insecure,

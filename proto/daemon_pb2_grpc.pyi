@@ -348,17 +348,9 @@ class AttachmentServiceStub:
     """Release all blocks of a sequence."""
     AwaitGrant: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.AwaitGrantRequest, _daemon_pb2.AwaitGrantResponse]
     """Wait for a grant to complete, then hold its blocks for the request's decode side."""
-    AwaitLayers: _grpc.UnaryStreamMultiCallable[_daemon_pb2.AwaitLayersRequest, _daemon_pb2.AwaitLayersResponse]
-    """Stream the number of complete leading layers of a grant. The stream ends, without a final count, when the grant completes or
-    fails.
-    """
     Push: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PushRequest, _daemon_pb2.PushResponse]
     """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
     Cancellation aborts the hand-off.
-    """
-    Receive: _grpc.UnaryStreamMultiCallable[_daemon_pb2.ReceiveRequest, _daemon_pb2.ReceiveResponse]
-    """Let a peer write engine-allocated blocks. The only response is the ticket. The stream ends when all pages have arrived, or
-    with an error once no write can reach the blocks. Releasing the request's decode side revokes the grant.
     """
     AwaitEvictions: _grpc.UnaryStreamMultiCallable[_daemon_pb2.AwaitEvictionsRequest, _daemon_pb2.AwaitEvictionsResponse]
     """Stream the keys of blocks that have left both memory and disk. The first response is empty and marks the start. The stream
@@ -416,17 +408,9 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Release all blocks of a sequence."""
     AwaitGrant: _aio.UnaryUnaryMultiCallable[_daemon_pb2.AwaitGrantRequest, _daemon_pb2.AwaitGrantResponse]  # type: ignore[assignment]
     """Wait for a grant to complete, then hold its blocks for the request's decode side."""
-    AwaitLayers: _aio.UnaryStreamMultiCallable[_daemon_pb2.AwaitLayersRequest, _daemon_pb2.AwaitLayersResponse]  # type: ignore[assignment]
-    """Stream the number of complete leading layers of a grant. The stream ends, without a final count, when the grant completes or
-    fails.
-    """
     Push: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PushRequest, _daemon_pb2.PushResponse]  # type: ignore[assignment]
     """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
     Cancellation aborts the hand-off.
-    """
-    Receive: _aio.UnaryStreamMultiCallable[_daemon_pb2.ReceiveRequest, _daemon_pb2.ReceiveResponse]  # type: ignore[assignment]
-    """Let a peer write engine-allocated blocks. The only response is the ticket. The stream ends when all pages have arrived, or
-    with an error once no write can reach the blocks. Releasing the request's decode side revokes the grant.
     """
     AwaitEvictions: _aio.UnaryStreamMultiCallable[_daemon_pb2.AwaitEvictionsRequest, _daemon_pb2.AwaitEvictionsResponse]  # type: ignore[assignment]
     """Stream the keys of blocks that have left both memory and disk. The first response is empty and marks the start. The stream
@@ -525,16 +509,6 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Wait for a grant to complete, then hold its blocks for the request's decode side."""
 
     @_abc_1.abstractmethod
-    def AwaitLayers(
-        self,
-        request: _daemon_pb2.AwaitLayersRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_daemon_pb2.AwaitLayersResponse], _abc.AsyncIterator[_daemon_pb2.AwaitLayersResponse]]:
-        """Stream the number of complete leading layers of a grant. The stream ends, without a final count, when the grant completes or
-        fails.
-        """
-
-    @_abc_1.abstractmethod
     def Push(
         self,
         request: _daemon_pb2.PushRequest,
@@ -542,16 +516,6 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_daemon_pb2.PushResponse, _abc.Awaitable[_daemon_pb2.PushResponse]]:
         """Send a request's pages as the worker reports them through its doorbell. Responds when the last page is acknowledged.
         Cancellation aborts the hand-off.
-        """
-
-    @_abc_1.abstractmethod
-    def Receive(
-        self,
-        request: _daemon_pb2.ReceiveRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_daemon_pb2.ReceiveResponse], _abc.AsyncIterator[_daemon_pb2.ReceiveResponse]]:
-        """Let a peer write engine-allocated blocks. The only response is the ticket. The stream ends when all pages have arrived, or
-        with an error once no write can reach the blocks. Releasing the request's decode side revokes the grant.
         """
 
     @_abc_1.abstractmethod

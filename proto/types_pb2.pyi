@@ -387,6 +387,7 @@ class NodeInfo(_message.Message):
     STALLED_PEERS_FIELD_NUMBER: _builtins.int
     REPORT_ERROR_FIELD_NUMBER: _builtins.int
     MEMORY_ERROR_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_PEERS_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
     """The node rejects new work, finishes the work in flight, and then exits."""
@@ -422,6 +423,10 @@ class NodeInfo(_message.Message):
     def stalled_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The data or control addresses to which the sidecar's TCP makes no progress. Set only on the primary pool."""
 
+    @_builtins.property
+    def unreachable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The data addresses to which the sidecar cannot open a hand-off channel. Set only on the primary pool."""
+
     def __init__(
         self,
         *,
@@ -441,10 +446,11 @@ class NodeInfo(_message.Message):
         stalled_peers: _abc.Iterable[_builtins.str] | None = ...,
         report_error: _builtins.str = ...,
         memory_error: _builtins.str = ...,
+        unreachable_peers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "memory_error", b"memory_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "attach_error", b"attach_error", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "loop_error", b"loop_error", "memory_error", b"memory_error", "rack", b"rack", "rdma_error", b"rdma_error", "report_error", b"report_error", "sidecar", b"sidecar", "stalled_peers", b"stalled_peers", "store_error", b"store_error", "unreachable_peers", b"unreachable_peers", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

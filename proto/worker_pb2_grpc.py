@@ -234,7 +234,7 @@ class WorkerService(object):
 
 
 class ConnectorServiceStub(object):
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks.
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them.
     """
 
     def __init__(self, channel):
@@ -243,35 +243,15 @@ class ConnectorServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.HandOver = channel.unary_unary(
-                '/kvferry.v1.ConnectorService/HandOver',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.HandOverRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.HandOverResponse.FromString,
-                _registered_method=True)
         self.Decline = channel.unary_unary(
                 '/kvferry.v1.ConnectorService/Decline',
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.DeclineRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_worker__pb2.DeclineResponse.FromString,
                 _registered_method=True)
-        self.Renew = channel.unary_unary(
-                '/kvferry.v1.ConnectorService/Renew',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.RenewRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.RenewResponse.FromString,
-                _registered_method=True)
-        self.AwaitPrompt = channel.unary_unary(
-                '/kvferry.v1.ConnectorService/AwaitPrompt',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.AwaitPromptRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.AwaitPromptResponse.FromString,
-                _registered_method=True)
         self.GetHandoff = channel.unary_unary(
                 '/kvferry.v1.ConnectorService/GetHandoff',
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.FromString,
-                _registered_method=True)
-        self.Pull = channel.unary_unary(
-                '/kvferry.v1.ConnectorService/Pull',
-                request_serializer=kvferry_dot_proto_dot_worker__pb2.PullRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_worker__pb2.PullResponse.FromString,
                 _registered_method=True)
         self.AwaitStart = channel.unary_unary(
                 '/kvferry.v1.ConnectorService/AwaitStart',
@@ -286,15 +266,8 @@ class ConnectorServiceStub(object):
 
 
 class ConnectorServiceServicer(object):
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks.
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them.
     """
-
-    def HandOver(self, request, context):
-        """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
 
     def Decline(self, request, context):
         """Release a prompt's KV, because the decode instance has it cached or the request was aborted.
@@ -303,43 +276,22 @@ class ConnectorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Renew(self, request, context):
-        """Extend the lease on a prompt's KV, because its request is still queued on the decode instance.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AwaitPrompt(self, request, context):
-        """Wait for the last prefill step of a prompt to start, and return its split point.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def GetHandoff(self, request, context):
-        """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Pull(self, request, context):
-        """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived.
+        """Wait for the requested shards of a recent hand-off, and return their combined report or first error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AwaitStart(self, request, context):
-        """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended. Sidecars only.
+        """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LocateChannel(self, request, context):
-        """Return where this sidecar accepts hand-off channels, which replace HandOver and Pull between sidecars.
+        """Return where this sidecar accepts hand-off channels, over which other sidecars request KV.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -348,35 +300,15 @@ class ConnectorServiceServicer(object):
 
 def add_ConnectorServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'HandOver': grpc.unary_unary_rpc_method_handler(
-                    servicer.HandOver,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.HandOverRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.HandOverResponse.SerializeToString,
-            ),
             'Decline': grpc.unary_unary_rpc_method_handler(
                     servicer.Decline,
                     request_deserializer=kvferry_dot_proto_dot_worker__pb2.DeclineRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_worker__pb2.DeclineResponse.SerializeToString,
             ),
-            'Renew': grpc.unary_unary_rpc_method_handler(
-                    servicer.Renew,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.RenewRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.RenewResponse.SerializeToString,
-            ),
-            'AwaitPrompt': grpc.unary_unary_rpc_method_handler(
-                    servicer.AwaitPrompt,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.AwaitPromptRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.AwaitPromptResponse.SerializeToString,
-            ),
             'GetHandoff': grpc.unary_unary_rpc_method_handler(
                     servicer.GetHandoff,
                     request_deserializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.SerializeToString,
-            ),
-            'Pull': grpc.unary_unary_rpc_method_handler(
-                    servicer.Pull,
-                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.PullRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_worker__pb2.PullResponse.SerializeToString,
             ),
             'AwaitStart': grpc.unary_unary_rpc_method_handler(
                     servicer.AwaitStart,
@@ -397,35 +329,8 @@ def add_ConnectorServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ConnectorService(object):
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks.
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them.
     """
-
-    @staticmethod
-    def HandOver(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.ConnectorService/HandOver',
-            kvferry_dot_proto_dot_worker__pb2.HandOverRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.HandOverResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
 
     @staticmethod
     def Decline(request,
@@ -455,60 +360,6 @@ class ConnectorService(object):
             _registered_method=True)
 
     @staticmethod
-    def Renew(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.ConnectorService/Renew',
-            kvferry_dot_proto_dot_worker__pb2.RenewRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.RenewResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AwaitPrompt(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.ConnectorService/AwaitPrompt',
-            kvferry_dot_proto_dot_worker__pb2.AwaitPromptRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.AwaitPromptResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def GetHandoff(request,
             target,
             options=(),
@@ -525,33 +376,6 @@ class ConnectorService(object):
             '/kvferry.v1.ConnectorService/GetHandoff',
             kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.SerializeToString,
             kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Pull(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.ConnectorService/Pull',
-            kvferry_dot_proto_dot_worker__pb2.PullRequest.SerializeToString,
-            kvferry_dot_proto_dot_worker__pb2.PullResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -94,61 +94,37 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_WorkerServiceServicer_to_server(servicer: WorkerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ConnectorServiceStub:
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks."""
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ConnectorServiceAsyncStub: ...
-    HandOver: _grpc.UnaryUnaryMultiCallable[_worker_pb2.HandOverRequest, _worker_pb2.HandOverResponse]
-    """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived."""
     Decline: _grpc.UnaryUnaryMultiCallable[_worker_pb2.DeclineRequest, _worker_pb2.DeclineResponse]
     """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
-    Renew: _grpc.UnaryUnaryMultiCallable[_worker_pb2.RenewRequest, _worker_pb2.RenewResponse]
-    """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
-    AwaitPrompt: _grpc.UnaryUnaryMultiCallable[_worker_pb2.AwaitPromptRequest, _worker_pb2.AwaitPromptResponse]
-    """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]
-    """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
-    Pull: _grpc.UnaryUnaryMultiCallable[_worker_pb2.PullRequest, _worker_pb2.PullResponse]
-    """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
+    """Wait for the requested shards of a recent hand-off, and return their combined report or first error."""
     AwaitStart: _grpc.UnaryUnaryMultiCallable[_worker_pb2.AwaitStartRequest, _worker_pb2.AwaitStartResponse]
-    """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended. Sidecars only."""
+    """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended."""
     LocateChannel: _grpc.UnaryUnaryMultiCallable[_worker_pb2.LocateChannelRequest, _worker_pb2.LocateChannelResponse]
-    """Return where this sidecar accepts hand-off channels, which replace HandOver and Pull between sidecars."""
+    """Return where this sidecar accepts hand-off channels, over which other sidecars request KV."""
 
 @_typing.type_check_only
 class ConnectorServiceAsyncStub(ConnectorServiceStub):
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks."""
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    HandOver: _aio.UnaryUnaryMultiCallable[_worker_pb2.HandOverRequest, _worker_pb2.HandOverResponse]  # type: ignore[assignment]
-    """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived."""
     Decline: _aio.UnaryUnaryMultiCallable[_worker_pb2.DeclineRequest, _worker_pb2.DeclineResponse]  # type: ignore[assignment]
     """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
-    Renew: _aio.UnaryUnaryMultiCallable[_worker_pb2.RenewRequest, _worker_pb2.RenewResponse]  # type: ignore[assignment]
-    """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
-    AwaitPrompt: _aio.UnaryUnaryMultiCallable[_worker_pb2.AwaitPromptRequest, _worker_pb2.AwaitPromptResponse]  # type: ignore[assignment]
-    """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]  # type: ignore[assignment]
-    """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
-    Pull: _aio.UnaryUnaryMultiCallable[_worker_pb2.PullRequest, _worker_pb2.PullResponse]  # type: ignore[assignment]
-    """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
+    """Wait for the requested shards of a recent hand-off, and return their combined report or first error."""
     AwaitStart: _aio.UnaryUnaryMultiCallable[_worker_pb2.AwaitStartRequest, _worker_pb2.AwaitStartResponse]  # type: ignore[assignment]
-    """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended. Sidecars only."""
+    """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended."""
     LocateChannel: _aio.UnaryUnaryMultiCallable[_worker_pb2.LocateChannelRequest, _worker_pb2.LocateChannelResponse]  # type: ignore[assignment]
-    """Return where this sidecar accepts hand-off channels, which replace HandOver and Pull between sidecars."""
+    """Return where this sidecar accepts hand-off channels, over which other sidecars request KV."""
 
 class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks."""
-
-    @_abc_1.abstractmethod
-    def HandOver(
-        self,
-        request: _worker_pb2.HandOverRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_worker_pb2.HandOverResponse, _abc.Awaitable[_worker_pb2.HandOverResponse]]:
-        """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived."""
+    """Calls about the hand-offs of a prefill engine that has its own HTTP API. Its sidecar serves them."""
 
     @_abc_1.abstractmethod
     def Decline(
@@ -159,36 +135,12 @@ class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
         """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
 
     @_abc_1.abstractmethod
-    def Renew(
-        self,
-        request: _worker_pb2.RenewRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_worker_pb2.RenewResponse, _abc.Awaitable[_worker_pb2.RenewResponse]]:
-        """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
-
-    @_abc_1.abstractmethod
-    def AwaitPrompt(
-        self,
-        request: _worker_pb2.AwaitPromptRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_worker_pb2.AwaitPromptResponse, _abc.Awaitable[_worker_pb2.AwaitPromptResponse]]:
-        """Wait for the last prefill step of a prompt to start, and return its split point."""
-
-    @_abc_1.abstractmethod
     def GetHandoff(
         self,
         request: _worker_pb2.GetHandoffRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.GetHandoffResponse, _abc.Awaitable[_worker_pb2.GetHandoffResponse]]:
-        """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
-
-    @_abc_1.abstractmethod
-    def Pull(
-        self,
-        request: _worker_pb2.PullRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_worker_pb2.PullResponse, _abc.Awaitable[_worker_pb2.PullResponse]]:
-        """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
+        """Wait for the requested shards of a recent hand-off, and return their combined report or first error."""
 
     @_abc_1.abstractmethod
     def AwaitStart(
@@ -196,7 +148,7 @@ class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.AwaitStartRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.AwaitStartResponse, _abc.Awaitable[_worker_pb2.AwaitStartResponse]]:
-        """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended. Sidecars only."""
+        """Wait for the first prefill step of a prompt to start. Fails if its transfer has ended."""
 
     @_abc_1.abstractmethod
     def LocateChannel(
@@ -204,6 +156,6 @@ class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.LocateChannelRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.LocateChannelResponse, _abc.Awaitable[_worker_pb2.LocateChannelResponse]]:
-        """Return where this sidecar accepts hand-off channels, which replace HandOver and Pull between sidecars."""
+        """Return where this sidecar accepts hand-off channels, over which other sidecars request KV."""
 
 def add_ConnectorServiceServicer_to_server(servicer: ConnectorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ from kvferry.common import tracing
 from kvferry.common.supervisor import restarting
 from kvferry.common.waiting import wait_for_event
 from kvferry.config import DEFAULT_SOCKET_DIR
-from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Receive, Seal
+from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Seal
 from kvferry.errors import (
     CancelledByCallerError,
     ConfigError,
@@ -37,7 +37,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.handoff import HandoffReport, Ticket
+from kvferry.handoff import HandoffReport
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore import arena_locks
 from kvferry.kvstore.arena import Arena, attach_arena
@@ -90,12 +90,6 @@ class SidecarChannel:
         if framed := self._get_framed(method):
             return await framed.call(method, request, seconds, self._peer)
         return await rpc.call(self._grpc, method, request, seconds, self._peer)
-
-    def stream(self, method: rpc.Rpc[Any, R], request: object) -> AsyncGenerator[R, None]:
-        """Make a server-streaming call without a timeout. Closing the iterator cancels it."""
-        if framed := self._get_framed(method):
-            return framed.stream(method, request, self._peer)
-        return rpc.stream(self._grpc, method, request, None, self._peer)
 
     def keeps_order(self, method: rpc.Rpc[Any, Any]) -> bool:
         """Return whether the sidecar starts calls of ``method`` in the order sent, even cancelled ones.
@@ -164,13 +158,6 @@ class Attachment:
     async def push(self, opening: PushOpen, timeout: float) -> HandoffReport:
         """Have the sidecar send KV pages to a peer as the worker reports them ready. Cancellation aborts the hand-off."""
         return await self.calls.call(api.PUSH, opening, timeout)
-
-    def receive(self, wanted: Receive) -> AsyncGenerator[Ticket, None]:
-        """Allow a peer to write the blocks in ``wanted``, and yield the ticket that the peer needs to do so.
-
-        The stream ends when that permission does, and closing the stream revokes it.
-        """
-        return self.calls.stream(api.RECEIVE, wanted)
 
     async def release(self, owner: OwnerId) -> None:
         await self.ask(api.RELEASE, owner)

@@ -84,7 +84,7 @@ _BENCHES = {
     "vllm": Benchmark(
         "Serving latency of vLLM with different KV connectors.",
         BenchVllmConfig,
-        ("--model ~/models/my-llama --pool-bytes 2GiB", "--against nixl,kvferry,kvferry-split --input-tokens 3000"),
+        ("--model ~/models/my-llama --pool-bytes 2GiB", "--against nixl,kvferry --input-tokens 3000"),
         ("--model", "--against", "--input-tokens", "--output-tokens", "--concurrency", "--json"),
     ),
 }

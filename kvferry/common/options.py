@@ -134,7 +134,7 @@ def option(
         group: Heading under which the help lists the option.
         metavar: Placeholder for the value (for a list, one item). Inferred from the parser by default.
         choices: Allowed values of a str field.
-        aliases: Other flags for the option, such as ``--split-prefill``. The help lists them first, in this order.
+        aliases: Other flags for the option. The help lists them first, in this order.
             They may include the field's own flag.
         positive: Refuse zero, as the value or as a list item.
         repeatable: Join the values of repeated flags with commas. Tuple fields always do.
@@ -237,6 +237,7 @@ def parse(
 
     Prints a warning to standard error for each misspelled variable and each message from the config's ``warnings()`` method.
     If there are ``main_flags``, ``--help`` describes those and only names the other flags, which ``--help-all`` describes.
+    The class may have ``REMOVED_FLAGS``, which maps each flag that it refuses to a hint.
 
     Raises:
         ConfigError: A value is invalid or a required option is missing.
@@ -252,6 +253,7 @@ def parse(
     short = _build_short_help(groups, prog, description_of(cls), examples, main_flags) if main_flags else parser
     parser.general.add_argument("-h", "--help", action=_ShowHelp, nargs=0, const=short, help="Show help and exit.")
     parser.general.add_argument("--help-all", action="help", help="Describe every option and exit.")
+    _refuse_removed(getattr(cls, "REMOVED_FLAGS", {}), argv, environ)
     given = _read_arguments(parser, [*options, file_option], argv)
     path = file_option.convert(*(_find_text(file_option, given, environ) or ("", "")))
     settings = _read_file(path, prog, options) if path else {}
@@ -443,6 +445,17 @@ def _help_of(each: Option) -> str:
         notes.append(f"env: {each.variables[-1]}")
     text = f"{each.help} ({'; '.join(notes)})" if notes else each.help
     return text.replace("%", "%%")  # argparse applies %-formatting to help text, so percent signs must be escaped.
+
+
+def _refuse_removed(hints: Mapping[str, str], argv: Sequence[str], environ: Mapping[str, str]) -> None:
+    """Raise ConfigError if one of the removed flags in ``hints`` is given, or its variable is set."""
+    given = {word.partition("=")[0].replace("_", "-") for word in argv}
+    for flag, hint in hints.items():
+        variable = ENV_PREFIX + flag.removeprefix("--").replace("-", "_").upper()
+        if flag in given:
+            raise ConfigError(f"{flag} has been removed", hint=hint)
+        if _is_set(variable, environ):
+            raise ConfigError(f"{variable} has been removed", hint=hint)
 
 
 def _read_arguments(parser: _Parser, options: Sequence[Option], argv: Sequence[str]) -> dict[str, str]:

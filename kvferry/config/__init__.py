@@ -5,7 +5,7 @@ Class docstrings and help texts appear in ``--help`` and in docs/reference/; run
 Read ``daemon.py`` first for the sidecar, or ``router.py`` for the router.
 """
 
-from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota, SharePrompts
+from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
 from kvferry.config.common import DEFAULT_POOL_BYTES, DEFAULT_SOCKET_DIR, Common, require_reachable
 from kvferry.config.daemon import DaemonConfig
 from kvferry.config.local import DemoConfig, UpCommandConfig, UpConfig
@@ -29,7 +29,6 @@ __all__ = [
     "Placement",
     "Quota",
     "RouterConfig",
-    "SharePrompts",
     "UpCommandConfig",
     "UpConfig",
     "WorkerConfig",

@@ -117,13 +117,6 @@ class Placement(Enum):
     """``PREFIX`` until the engines have been timed, then ``JOINT``. Local prefill needs a TPOT objective."""
 
 
-class SharePrompts(Enum):
-    """When a long prefill is split between the prefill and decode instances."""
-
-    IDLE = "idle"
-    NEVER = "never"
-
-
 class Engine(Enum):
     """The inference engine of a local cluster. ``REFERENCE`` and ``TORCH`` are the same member."""
 

@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import ClassVar
 
 from kvferry.common import values
 from kvferry.common.options import option
 from kvferry.common.values import parse_duration, parse_size
 from kvferry.config.admission import AdmissionOptions, objective_warnings
-from kvferry.config.choices import Engine, Placement, SharePrompts
+from kvferry.config.choices import Engine, Placement
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
     DefaultNumber,
@@ -76,6 +77,10 @@ def _parse_router_directory(text: str) -> str:
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class RouterConfig(AdmissionOptions):
     """Serve the OpenAI-compatible API and route each request to a prefill and a decode instance."""
+
+    REMOVED_FLAGS: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("--split-prefill", "--share-prompts"), "Delete it. The prefill instance computes the whole prompt."
+    )
 
     host: str = host_option()
     port: int = port_option(8000)
@@ -180,12 +185,6 @@ class RouterConfig(AdmissionOptions):
         partial(values.parse_enum, members=(Engine.VLLM, Engine.SGLANG)),
         variable="ROUTER_ENGINE",
         metavar="{vllm,sglang}",
-    )
-    share_prompts: SharePrompts = routing_option(
-        SharePrompts.NEVER,
-        "Split long prefills between the prefill and decode instances. idle: split when the decode instance has no requests in "
-        "flight. never: disable splitting. Applies to vLLM only.",
-        aliases=("--split-prefill",),
     )
     stall_timeout: float = routing_option(
         20.0,

@@ -125,7 +125,13 @@ class Sidecar:
         self._bucket = open_bucket_floors(config.object_url, self._order, str(address)) if config.object_url else None
         self._stalls = StallWatch(name_list(config.data_from), self._announce)
         self._connector = ConnectorService(
-            self._channels, self._data_port, f"handoffs-{self._incarnation}", config.role, self._stalls, self._serve_pull
+            self._channels,
+            self._data_port,
+            f"handoffs-{self._incarnation}",
+            config.role,
+            self._stalls,
+            self._serve_pull,
+            self._announce,
         )
         stack.push_async_callback(self._connector.close)
         limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
@@ -344,12 +350,10 @@ class Sidecar:
         if not pool_id.purpose.holds_kv:
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
         self._handlers[pool_id.name] = {method.method: handler for method, handler in handlers}
-        await self._servers.enter_async_context(
-            serve_framed(pool.sockets.path, [*attachment, *self._connector.outbound_handlers()])
-        )
+        await self._servers.enter_async_context(serve_framed(pool.sockets.path, attachment))
         # Drain is also served on the Unix socket, for the engine container's preStop hook. So is the eviction of bad blocks.
         local = [(method, handler) for method, handler in handlers if method in (api.DRAIN, api.EVICT_PROMPT)]
-        server = await rpc.new_server([attachment, local, self._connector.outbound_handlers()], is_local=True)
+        server = await rpc.new_server([attachment, local], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
         self._servers.push_async_callback(rpc.stop, server, _STOP_SECONDS)
@@ -403,6 +407,7 @@ class Sidecar:
         info = replace(info, rack=config.rack, rdma_error=rdma_error, attach_error=self._refusals.explain())
         info = replace(info, loop_error=describe_failures())
         shortages = [pool.node.growth.explain() for pool in self._pools.values() if pool.node.growth is not None]
+        info = replace(info, unreachable_peers=self._connector.list_unreachable())
         info = replace(info, stalled_peers=self._stalls.list_stalled(), memory_error=next(filter(None, shortages), ""))
         return self._opener.describe_engine(info)
 

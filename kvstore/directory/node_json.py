@@ -60,6 +60,7 @@ class _Node(Struct, omit_defaults=True):
     draining: bool = False
     engine: _Engine | None = None
     stalled_peers: tuple[str, ...] = ()
+    unreachable_peers: tuple[str, ...] = ()
     sidecar: str = ""
     rack: str = ""
     key_salt: str = ""

@@ -15,14 +15,10 @@ _PREFIX = "/kvferry.v1."
 RULES: dict[str, tuple[PeerRole, ...]] = {
     "AdminService": (_ADMIN, _ROUTER),
     "AttachmentService": (),  # No role may call it over the network, because it is meant for Unix sockets.
-    "ConnectorService/AwaitPrompt": (_SIDECAR,),
     "ConnectorService/AwaitStart": (_ROUTER,),
     "ConnectorService/Decline": (_ROUTER, _SIDECAR),
     "ConnectorService/GetHandoff": (_ROUTER,),
-    "ConnectorService/HandOver": (_SIDECAR,),
     "ConnectorService/LocateChannel": (_SIDECAR,),
-    "ConnectorService/Pull": (_SIDECAR,),
-    "ConnectorService/Renew": (_SIDECAR,),
     "DaemonService/CopyPrompt": (_ADMIN, _ROUTER),
     "DaemonService/Drain": (_ADMIN, _ROUTER),
     "DaemonService/EraseScope": (_ADMIN, _ROUTER),

@@ -30,8 +30,6 @@ __all__ = [
     "ATTACH",
     "AWAIT_EVICTIONS",
     "AWAIT_GRANT",
-    "AWAIT_LAYERS",
-    "AWAIT_PROMPT",
     "AWAIT_START",
     "COMMIT",
     "COPY_PROMPT",
@@ -48,7 +46,6 @@ __all__ = [
     "GET_LOOKUPS",
     "GET_PROMPT_KEYS",
     "GET_STATUS",
-    "HAND_OVER",
     "LEASE",
     "LIST_NODES",
     "LIST_POOLS",
@@ -66,12 +63,9 @@ __all__ = [
     "PREFETCH",
     "PREFILL",
     "PROBE_BLOCKS",
-    "PULL",
     "PUSH",
     "READ_BLOCKS",
-    "RECEIVE",
     "RELEASE",
-    "RENEW",
     "REPORT_INVENTORY",
     "RESERVE",
     "RESERVE_PART",
@@ -131,9 +125,7 @@ EXTEND = _define(_ATTACHMENT, "Extend", messages.EXTEND, tuple[BlockId, ...])
 SEAL = _define(_ATTACHMENT, "Seal", messages.SEAL, control.Empty)
 RELEASE = _define(_ATTACHMENT, "Release", OwnerId, control.Empty)
 AWAIT_GRANT = _define(_ATTACHMENT, "AwaitGrant", control.AwaitGrant, tuple[BlockId, ...], Stage.HANDOFF)
-AWAIT_LAYERS = _define(_ATTACHMENT, "AwaitLayers", control.AwaitGrant, int, Stage.HANDOFF)
 PUSH = _define(_ATTACHMENT, "Push", messages.PUSH, HandoffReport, Stage.HANDOFF)
-RECEIVE = _define(_ATTACHMENT, "Receive", messages.RECEIVE, Ticket, Stage.HANDOFF)
 AWAIT_EVICTIONS = _define(_ATTACHMENT, "AwaitEvictions", control.Empty, tuple[BlockKey, ...])
 OPEN_POOL = _define(_ATTACHMENT, "OpenPool", messages.OPEN_POOL, control.OpenedPool, Stage.ATTACH)
 LEASE = _define(_ATTACHMENT, "Lease", messages.LEASE, tuple[BlockId, ...])
@@ -150,16 +142,12 @@ AWAIT_HOLDERS = _define(_ATTACHMENT, "AwaitHolders", order.AWAIT_HOLDERS, contro
 LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 
-PULL = _define(_CONNECTOR, "Pull", messages.PULL, control.Pulled, Stage.HANDOFF)
-HAND_OVER = _define(_CONNECTOR, "HandOver", control.HandOver, HandoffReport, Stage.HANDOFF)
 GET_HANDOFF = _define(_CONNECTOR, "GetHandoff", RequestId, HandoffReport)
 DECLINE = _define(_CONNECTOR, "Decline", RequestId, control.Empty)
-RENEW = _define(_CONNECTOR, "Renew", RequestId, control.Empty)
 AWAIT_START = _define(_CONNECTOR, "AwaitStart", RequestId, control.Empty, Stage.PREFILL)
 LOCATE_CHANNEL = _define(_CONNECTOR, "LocateChannel", control.Empty, str, Stage.CONNECT)
 LOCATE_POOLS = _define(_CONNECTOR, "LocateChannel", control.Empty, messages.POOLS, Stage.CONNECT)
 """The same method as LOCATE_CHANNEL, with all of its response. Only a caller that wants the pools decodes them."""
-AWAIT_PROMPT = _define(_CONNECTOR, "AwaitPrompt", RequestId, int, Stage.PREFILL)
 
 PREFILL = _define(_WORKER, "Prefill", messages.PREFILL, messages.PREFILL_OUTPUT, Stage.PREFILL)
 DECODE = _define(_WORKER, "Decode", messages.DECODE, Token, Stage.DECODE)

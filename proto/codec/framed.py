@@ -48,19 +48,16 @@ from kvferry.proto.codec.spans import continue_trace
 from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.transfer.protocol.sockets import limit_sends
 
-__all__ = ["RANK_SOCKET", "FramedChannel", "has_tag", "serve_framed"]
+__all__ = ["FramedChannel", "has_tag", "serve_framed"]
 
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-RANK_SOCKET = "rank.sock"
-"""The socket on which an engine rank serves its sidecar."""
-
 _SOCKET_NAME = "calls.sock"
 # The tags are part of the released protocol: never change or reuse one. A peer disconnects at a tag that it does not know.
 _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2: api.COMMIT, 3: api.RELEASE}
-_HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {4: api.RECEIVE, 5: api.PUSH, 6: api.HAND_OVER, 7: api.PULL}
+_HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {5: api.PUSH}
 # Only a sidecar that can share a store pool serves these methods on the framed socket.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
 # Only a sidecar that reports ``batches_values`` serves these.
@@ -82,9 +79,8 @@ _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
 _HEADER_BYTES = _HEADER.size
 _TIMEVAL = struct.Struct("ll")
-_CONTEXT = struct.Struct("<dHH")  # The fields are the timeout, and the sizes of the route and trace headers that follow.
+_CONTEXT = struct.Struct("<dH")  # The fields are the timeout, and the size of the trace headers that follow.
 _MAX_PAYLOAD_BYTES = 4 << 20
-_MAX_ROUTE_BYTES = 4096
 _READ_BYTES = 64 << 10
 _ERROR = rpc.Wire(types_pb2.ErrorDetail, write_error, read_error)
 
@@ -115,21 +111,19 @@ class _Context:
 
     def __init__(self, payload: bytes) -> None:
         try:
-            timeout, route_size, trace_size = _CONTEXT.unpack_from(payload)
-            trace_start = _CONTEXT.size + route_size
-            headers = dict(json.loads(payload[trace_start : trace_start + trace_size])) if trace_size else {}
+            timeout, trace_size = _CONTEXT.unpack_from(payload)
+            headers = dict(json.loads(payload[_CONTEXT.size : _CONTEXT.size + trace_size])) if trace_size else {}
         except (struct.error, TypeError, ValueError) as error:
             raise ProtocolError("invalid call context", why=str(error)) from error
         self._deadline: float = time.monotonic() + timeout
-        self._metadata = ((rpc.ROUTE_KEY, payload[_CONTEXT.size : trace_start]), *headers.items())
-        self.message = payload[trace_start + trace_size :]
+        self._metadata = tuple(headers.items())
+        self.message = payload[_CONTEXT.size + trace_size :]
 
     @staticmethod
-    def encode(timeout: float, route: str) -> bytes:
+    def encode(timeout: float) -> bytes:
         headers = tracing.get_headers()
-        address = route.encode(errors="replace")[:_MAX_ROUTE_BYTES]
         trace = json.dumps(headers).encode() if headers else b""
-        return _CONTEXT.pack(timeout, len(address), len(trace)) + address + trace
+        return _CONTEXT.pack(timeout, len(trace)) + trace
 
     def time_remaining(self) -> float | None:
         return max(0.0, self._deadline - time.monotonic()) if math.isfinite(self._deadline) else None
@@ -202,7 +196,7 @@ class FramedChannel(_Frames):
 
     @staticmethod
     async def try_connect(socket_dir: Path, name: str = _SOCKET_NAME) -> FramedChannel | None:
-        """Connect to the framed socket, or return None if nothing listens on it, as with a sidecar of version 0.1."""
+        """Connect to the framed socket, or return None if nothing listens on it."""
         with suppress(PeerUnavailableError, OSError):
             if (socket_dir / name).is_socket():
                 return await FramedChannel.connect(socket_dir, name)
@@ -212,9 +206,9 @@ class FramedChannel(_Frames):
     def is_open(self) -> bool:
         return not self.transport.is_closing()
 
-    async def call(self, method: rpc.Rpc[Any, A], request: object, timeout: float, peer: str, route: str = "") -> A:
-        """Make a call, with the errors of :func:`rpc.call`. See :func:`rpc.with_route` for ``route``."""
-        number = self._begin(method, request, timeout, route)
+    async def call(self, method: rpc.Rpc[Any, A], request: object, timeout: float, peer: str) -> A:
+        """Make a call, with the errors of :func:`rpc.call`."""
+        number = self._begin(method, request, timeout)
         try:
             _, payload = await await_within(self._receive(number, method, peer), timeout)
         except TimeoutError:
@@ -225,7 +219,7 @@ class FramedChannel(_Frames):
 
     async def stream(self, method: rpc.Rpc[Any, A], request: object, peer: str) -> AsyncGenerator[A, None]:
         """Make a server-streaming call without a timeout or flow control. Closing the iterator cancels it."""
-        number = self._begin(method, request, math.inf, "")
+        number = self._begin(method, request, math.inf)
         try:
             while (response := await self._receive(number, method, peer))[0] == _Tag.ITEM:
                 yield _read(method.response, response[1])
@@ -265,10 +259,10 @@ class FramedChannel(_Frames):
             asyncio.get_running_loop().call_soon(self.flush)
         self._unsent.append(frame)
 
-    def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float, route: str) -> int:
+    def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float) -> int:
         number = next(self._numbers)
         tag = _TAGS[method.method]
-        self.send(number, tag, method.request.write(request), _Context.encode(timeout, route) if tag in _CONTEXT_METHODS else b"")
+        self.send(number, tag, method.request.write(request), _Context.encode(timeout) if tag in _CONTEXT_METHODS else b"")
         self._calls[number] = asyncio.Queue()
         if not self.is_open:
             self._calls[number].put_nowait(None)

@@ -47,10 +47,8 @@ __all__ = [
     "PREFILL",
     "PREFILL_OUTPUT",
     "PROBE_BLOCKS",
-    "PULL",
     "PUSH",
     "READ_BLOCKS",
-    "RECEIVE",
     "REPORT_INVENTORY",
     "RESERVE",
     "RESERVED",
@@ -207,7 +205,6 @@ OPEN_RANK = derive(
     daemon_pb2.OpenRankRequest,
     control.OpenRank,
     (_has_valid_ranks, "expected rank < tp_size * pp_size, and local_rank <= the global rank"),
-    (lambda m: m.num_shards, "expected at least one shard"),
     (lambda m: m.store_rank <= m.local_rank, "expected store_rank <= local_rank"),
     (lambda m: m.num_store_ranks <= MAX_STORE_RANKS, f"expected at most {MAX_STORE_RANKS} ranks in a store pool"),
     kind=read_name,
@@ -224,11 +221,6 @@ SEAL = derive(
     _HAS_OWNER,
 )
 PUSH = derive(daemon_pb2.PushRequest, control.PushOpen, _HAS_OWNER)
-RECEIVE = derive(
-    daemon_pb2.ReceiveRequest,
-    control.Receive,
-    (lambda m: m.request and m.timeout_seconds > 0, "a receive needs a request ID and a positive timeout"),
-)
 OPEN_POOL = derive(
     daemon_pb2.OpenPoolRequest,
     control.OpenPool,
@@ -260,7 +252,6 @@ PROBE_BLOCKS = derive(daemon_pb2.ProbeBlocksRequest, tuple[BlockKey, ...], keys=
 DELETE_BLOCKS = derive(daemon_pb2.DeleteBlocksRequest, tuple[BlockKey, ...], keys=read_keys)
 
 # ConnectorService and WorkerService
-PULL = derive(worker_pb2.PullRequest, control.Pull, name=read_name)
 POOLS = Wire(worker_pb2.LocateChannelResponse, _write_pools, lambda m: (m.address, tuple(map(_RANK_POOL.read, m.pools))))
 PREFILL = derive(
     worker_pb2.PrefillRequest,

@@ -169,7 +169,7 @@ def get_timeout(call: Call, default_seconds: float = 600.0) -> float:
 
 
 def with_route(target: str, route: str) -> str:
-    """Return a target whose calls carry ``route`` as metadata. A sidecar reads it to select a pool, or a peer to relay to."""
+    """Return a target whose calls carry ``route`` as metadata. A sidecar reads it to select a pool."""
     return f"{target}#{route}"
 
 

@@ -84,7 +84,7 @@ SLOW_PATHS = {
     ),
 }
 # With these, the request has taken its fastest path.
-HARMLESS_CAUSES = ("local_prefill", "same_instance", "endpoint", "prefill", "split_prefill", "resumed")
+HARMLESS_CAUSES = ("local_prefill", "same_instance", "endpoint", "prefill", "resumed")
 
 
 class SlowPathReader:

@@ -3,7 +3,6 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from kvferry._released.vllm.shards import HeadShards
 from kvferry.layout import DType
 from kvferry.workers.models import fingerprint
 from kvferry.workers.vllm.cache.format import View, layout_of
@@ -17,8 +16,7 @@ CONFIG = {"architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2, "rope_t
 VLLM_CASES = {
     "vllm": {},
     "vllm packed keys": {"packing": "amx"},
-    "vllm second rank": {"parts": HeadShards(1, 2)},
-    "vllm head shards": {"parts": HeadShards(1, 2, 2, True)},
+    "vllm second rank": {"layout": {"tp_rank": 1, "tp_size": 2}},
     "vllm layer groups": {"groups": [["layers.2", "layers.0"], ["layers.1"]]},
     "vllm overrides": {"hf_overrides": {"rms_norm_eps": 0.001}},
     "vllm quantized": {"quantization": "fp8"},
@@ -48,10 +46,9 @@ def identify_vllm(name, revision=None):
     )
     for section in ("cache_config", "attention_config"):
         vars(getattr(engine, section)).update(case.get(section, {}))
-    parts = case.get("parts", HeadShards())
     layout = layout_of([[View(layer * 1024, (16, 2, 4, 4), (64, 32, 8, 2)) for layer in range(2)]], DType.BFLOAT16)
-    layout = replace(layout, tp_rank=parts.rank, tp_size=parts.ranks, **case.get("layout", {}))
+    layout = replace(layout, **case.get("layout", {}))
     layers = [attention_layer(case.get("backend", "CPU_ATTN"), case.get("packing", ""))]
     model = fingerprint(MODEL, "torch.bfloat16")
     model = replace(model, revision=revision or model.revision)
-    return layout, build_fingerprint(model, engine, layout, layers, parts, case.get("groups", ()))
+    return layout, build_fingerprint(model, engine, layout, layers, case.get("groups", ()))

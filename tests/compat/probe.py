@@ -133,12 +133,12 @@ def describe_connector():
     from kvferry.workers.vllm.handoff.params import Source, build_response_params, get_transfer_id, source_of
     from kvferry.workers.vllm.settings import settings_of
 
-    settings = {"socket_dir": "/run/p-{rank}", "store_dir": "/run/s-{rank}", "listen": "127.0.0.1:7400", "most_ranks": 4}
+    settings = {"socket_dir": "/run/p-{rank}", "store_dir": "/run/s-{rank}"}
     settings |= {"attach_seconds": 3, "load_seconds": 4.5, "keep_seconds": 5}
     params = {"do_remote_prefill": True, "remote_engine_id": "e", "remote_request_id": "r", "remote_tokens": 32}
     params |= {"remote_host": "p", "remote_port": 1, "remote_other_ranks": ["p:2"]}
     parsed = settings_of(settings, 2).of_rank(1)
-    newer = {"socket_dir": "/run/{dp_rank}-{rank}", "max_tp_size": 4, "weight_version": 7, "mtls_dir": "/tls"}
+    newer = {"socket_dir": "/run/{dp_rank}-{rank}", "weight_version": 7, "mtls_dir": "/tls"}
     newer |= {"staging_bytes": "3GiB", "gpudirect": True}
     stages = Source("e", ("p:1", "p:2"), "r", pp_size=2, dp_rank=3)
     managed = {"reshard": True, "device_path": "nixl", "sidecar": {"store_bytes": "1GiB", "socket_dir": "/run/own"}}
@@ -154,7 +154,7 @@ def describe_connector():
         "pipeline decode request": to_plain(source_of(build_response_params(stages, [4]))),
         "settings of rank 1": {name: to_plain(getattr(parsed, name)) for name in settings},
         "prefill request": [get_transfer_id({"do_remote_decode": True, **more}, "r") for more in ({}, {"transfer_id": "t"})],
-        "prefill response": build_response_params(Source("e", ("p:1", "p:2"), "r", tokens=32, may_share=True), [4, 5]),
+        "prefill response": build_response_params(Source("e", ("p:1", "p:2"), "r"), [4, 5]),
         "decode request": to_plain(source_of(params)),
         "concurrent decode request": to_plain(source_of(params | {"transfer_id": "t", "may_share": True})),
     }

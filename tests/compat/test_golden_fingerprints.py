@@ -8,7 +8,14 @@ from kvferry.keys import Fingerprint
 from kvferry.workers.models import fingerprint
 from tests.compat import engines, golden, snapshots
 
-VLLM_CASES = [(release, name) for release in snapshots.RELEASES for name in snapshots.load("keys", release) if "vllm" in name]
+# Only hand-offs with the removed setting max_tp_size had this fingerprint. Stored blocks did not.
+REMOVED_CASE = "vllm head shards"
+VLLM_CASES = [
+    (release, name)
+    for release in snapshots.RELEASES
+    for name in snapshots.load("keys", release)
+    if "vllm" in name and name != REMOVED_CASE
+]
 
 
 SAMPLED_REVISION = "39060e4710a223727035778c3082c58f"

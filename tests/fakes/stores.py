@@ -63,7 +63,7 @@ class StoreFleet(VllmCluster):
         for rank in range(tp_size * pp_size):
             stage = rank // tp_size
             first = rank - rank % tp_size
-            wanted = OpenRank("vllm", rank, rank, tp_size, 1, not obstacle, pp_size, 0, tp_size, first, obstacle)
+            wanted = OpenRank("vllm", rank, rank, tp_size, not obstacle, pp_size, 0, tp_size, first, obstacle)
             pools = await call(f"unix:{folder}/control.sock", api.OPEN_RANK, wanted)
             engine = replace(worker_info(layout=replace(LAYOUT, blocks=9), context=8), model="m", target="")
             engine = replace(engine, model_dir=str(self.folder / "model"))

@@ -243,7 +243,7 @@ class FakeVllm:
                 transfer["unreachable"] = True
             if self.connector:
                 host, _, port = self.connector.rpartition(":")
-                transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}
+                transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": []}
         usage = {"prompt_tokens": len(str(prompt)), "completion_tokens": 4, "prompt_tokens_details": {"cached_tokens": cached}}
         return {"text": f"answer to {json.dumps(prompt)}", "usage": usage, "kv_transfer_params": transfer}
 

@@ -84,7 +84,7 @@ class StoreEngine:
         for number, rank in enumerate(self._ranks):
             share = rank.share
             tp_size = rank.share.layout.tp_size
-            opening = OpenRank("vllm", number, number, tp_size, 1, True, len(self._ranks) // tp_size)
+            opening = OpenRank("vllm", number, number, tp_size, True, len(self._ranks) // tp_size)
             opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index, supports_growth=True)
             pools = await request_pool(self._socket_dir, api.OPEN_RANK, opening)
             info = replace(

@@ -5,11 +5,10 @@ from unittest import mock
 
 import pytest
 
-from kvferry._released.vllm import endpoint
 from kvferry.control import OpenRank
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.daemon.attachment.sockets import SocketDir
-from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm import endpoint
 
 
 def as_other_user():
@@ -30,7 +29,7 @@ def test_unreadable_directory_error_has_a_hint(tmp_path):
 async def test_default_socket_directory_is_retried_if_missing_and_rejected_if_another_user_owns_it(tmp_path, monkeypatch):
     directory = tmp_path / "default"
     monkeypatch.setattr("kvferry.workers.attachment.DEFAULT_SOCKET_DIR", directory)
-    engine = endpoint.ConnectorEndpoint(Settings(directory), OpenRank("vllm", 0, 0, 1, 1, False), [])
+    engine = endpoint.ConnectorEndpoint(OpenRank("vllm", 0, 0, 1, False), [])
     with pytest.raises(PeerUnavailableError, match="cannot use"):
         await engine.open_pools(directory)
     directory.mkdir()

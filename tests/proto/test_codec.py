@@ -109,8 +109,6 @@ VALUES: dict[str, type] = {
     "ListPrompts": control.ListPrompts,
     "PinPrompt": control.PinPrompt,
     "GetPromptKeys": control.PromptKeys,
-    "Receive": control.Receive,
-    "HandOver": control.HandOver,
 }
 
 

@@ -11,17 +11,6 @@ from tests.support.daemons import ROOT
 COMMIT = "0a052db"
 COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97bb76ba")
 LATEST = "b9dbf204c"  # 0.8
-_FULL_DIGEST = """
-
-def _hash_shard(shard):
-    import xxhash
-
-    digests = [xxhash.xxh3_128_hexdigest(shard.read_bytes())]
-    return hashlib.blake2b(repr((digests,)).encode(), digest_size=16).hexdigest().encode()
-
-
-_sampled = _hash_shard
-"""
 
 
 def mark_for_ci(commits):
@@ -47,12 +36,6 @@ def check_out(directory, commit=COMMIT, *other_paths):
     shutil.copy(Path(__file__).with_name("released_site.py"), directory / "sitecustomize.py")
     # The tree has no compiled core, so it runs its pure-Python fallback.
     return ("env", f"--chdir={directory}", f"PYTHONPATH={directory}")
-
-
-def backport_checkpoint_digest(directory):
-    """Make a checkout identify a checkpoint of one file as this version does, so that their engines exchange KV."""
-    with (directory / "workers/models.py").open("a") as file:
-        file.write(_FULL_DIGEST)
 
 
 def _share_bytecode(directory, commit):

@@ -1,7 +1,7 @@
 """The requests that a prefill rank serves, with one type per action. Pure (no I/O).
 
-On the wire they are all a :class:`~.messages.Request`, because sidecars of earlier releases expect that. The field ``call`` is
-the ID by which responses are matched with their request.
+On the wire they are all a :class:`~.messages.Request`. The field ``call`` is the ID by which responses are matched with
+their request.
 """
 
 from __future__ import annotations

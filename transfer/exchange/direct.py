@@ -56,7 +56,6 @@ def make_pattern_offer(
         (count,),
         probe.digest,
         probe.weight_version,
-        probe.part,
         has_all_tokens=True,
         keep_seconds=max(1.0, probe.seconds),
         num_readers=int(probe.kind is m.Kind.CLIENT),

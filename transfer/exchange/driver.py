@@ -11,8 +11,6 @@ from functools import partial
 from itertools import count
 from typing import Protocol, cast
 
-from msgspec.structs import replace
-
 from kvferry.control import Receive
 from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.handoff import HandoffReport, Ticket
@@ -21,7 +19,6 @@ from kvferry.transfer.exchange import fills, sends
 from kvferry.transfer.exchange.actions import Return, read_action
 from kvferry.transfer.exchange.loans import Loans
 from kvferry.transfer.exchange.messages import (
-    Action,
     Answer,
     Arrived,
     Cancel,
@@ -42,7 +39,7 @@ from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.exchange.unfinished import announces_more
 from kvferry.types import DevicePath, NodeAddress, Path, RequestId
 
-__all__ = ["DataPlane", "Exchange", "OnPushed", "Push", "RankPort", "Run", "name_shard"]
+__all__ = ["DataPlane", "Exchange", "OnPushed", "Push", "RankPort", "Run"]
 
 log = logging.getLogger(__name__)
 
@@ -114,11 +111,6 @@ class RankPort(Protocol):
     def disconnect(self) -> None: ...
 
 
-def name_shard(name: RequestId, shard: int, num_shards: int) -> RequestId:
-    """Return the hand-off name for one shard of a rank's KV heads: ``name#shard``, or just ``name`` if there is one shard."""
-    return name if num_shards == 1 else RequestId(f"{name}#{shard}")
-
-
 class Exchange:
     """Runs the KV hand-offs of the engine rank at ``address``.
 
@@ -139,7 +131,6 @@ class Exchange:
         address: NodeAddress,
         layout: Layout,
         max_staged: int,
-        num_shards: int,
         plane: DataPlane,
         rank: RankPort,
         pool: Ticket | None = None,
@@ -149,7 +140,6 @@ class Exchange:
         self.held_since: dict[RequestId, float] = {}
         self.offers = OfferTable(address, layout, max_staged, self._respond)
         self.fills = fills.FillTable()
-        self._num_shards = num_shards
         self._plane = plane
         self._rank = rank
         self._loop = asyncio.get_running_loop()
@@ -180,15 +170,24 @@ class Exchange:
         if self._error is not None:
             reply(Answer(error=self._error))
             return lambda: None
-        if self._num_shards > 1:
-            shard = request.part % self._num_shards
-            if request.action in (Action.DECLINE, Action.RENEW):
-                for other in range(self._num_shards):
-                    if other != shard:
-                        name = name_shard(request.name, other, self._num_shards)
-                        self._submit(replace(request, name=name), None, lambda _: None)
-            request = replace(request, name=name_shard(request.name, shard, self._num_shards))
-        return self._submit(request, ticket, reply)
+        call = next(self._numbers)
+        try:
+            action = read_action(call, request, ticket)
+        except ProtocolError as error:
+            reply(Answer(error=error))
+            return lambda: None
+        if isinstance(action, Return):
+            self._serial.run(self._loans.end, action.returned)
+            reply(Answer())
+            return lambda: None
+        self._replies[call] = reply
+        self._serial.run(self._step_offers, action)
+        self._keep_ticking()
+        if call in self._pushes and not (self._delays_releases or announces_more(request)):
+            # The timer starts here because the event loop is awake. The thread that ends the transfer would have to wake it.
+            self._delays_releases = True
+            self._loop.call_later(_RELEASE_DELAY_SECONDS, self._serial.run, self._end_release_delay)
+        return partial(_cancel, weakref.ref(self), call, request)
 
     def close(self, error: KvferryError, close_port: Callable[[], None] = lambda: None) -> None:
         """Abort all hand-offs, because the engine rank has disconnected.
@@ -208,26 +207,6 @@ class Exchange:
             declines = self.fills.list_declines()
         for address, request in declines:
             self._plane.call(address, request, None, lambda _: None)
-
-    def _submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        call = next(self._numbers)
-        try:
-            action = read_action(call, request, ticket)
-        except ProtocolError as error:
-            reply(Answer(error=error))
-            return lambda: None
-        if isinstance(action, Return):
-            self._serial.run(self._loans.end, action.returned)
-            reply(Answer())
-            return lambda: None
-        self._replies[call] = reply
-        self._serial.run(self._step_offers, action)
-        self._keep_ticking()
-        if call in self._pushes and not (self._delays_releases or announces_more(request)):
-            # The timer starts here because the event loop is awake. The thread that ends the transfer would have to wake it.
-            self._delays_releases = True
-            self._loop.call_later(_RELEASE_DELAY_SECONDS, self._serial.run, self._end_release_delay)
-        return partial(_cancel, weakref.ref(self), call, request)
 
     def _step_messages(self, messages: Iterable[FromRank]) -> None:
         now = self._loop.time()

@@ -28,7 +28,7 @@ from kvferry.errors import (
     ProtocolError,
 )
 from kvferry.handoff import HandoffReport, Ticket
-from kvferry.transfer.exchange.messages import Action, Answer, Arrived, Cancel, Fill, Opened, Request
+from kvferry.transfer.exchange.messages import Action, Answer, Arrived, Cancel, Fill, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Tick
 from kvferry.transfer.exchange.unfinished import Unfinished
@@ -131,7 +131,7 @@ class CancelCall(Struct, frozen=True):
     source: int
 
 
-Command: TypeAlias = OpenGrant | RevokeGrant | StartCall | CancelCall | Opened | Arrived | Answer
+Command: TypeAlias = OpenGrant | RevokeGrant | StartCall | CancelCall | Arrived | Answer
 
 
 class _Fill(Struct, eq=False):
@@ -238,8 +238,6 @@ class FillTable:
         self._move(fill, FillEvent.OPENED)
         if fill.state is FillState.RECEIVING:
             self._call(fill, ticket)
-            if fill.order.reports_grant:
-                self._commands.append(Opened(fill.order.id, ticket.grant.grant, ticket.grant.epoch))
 
     def _call(self, fill: _Fill, ticket: Ticket | None) -> None:
         for source, (address, request) in enumerate(fill.order.sources):

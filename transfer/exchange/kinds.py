@@ -69,8 +69,8 @@ class _VllmPolicy:
         return max(1, request.num_readers)
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        if request.part != offer.part or request.reader >= self.count_readers(offer, request):
-            hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
+        if request.reader >= self.count_readers(offer, request):
+            hint = "The router must forward kv_transfer_params unchanged."
             return make_refusal(offer.name, "the requested KV heads belong to another rank", hint)
         is_repeated = (request.reader, request.number) in requested
         return make_refusal(offer.name, "another engine has requested it") if is_repeated else None

@@ -21,7 +21,7 @@ from kvferry.control import Piece, Receive
 from kvferry.errors import KvferryError
 from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
-from kvferry.types import DevicePath, Epoch, GrantId, RequestId
+from kvferry.types import DevicePath, RequestId
 
 __all__ = [
     "MAX_BLOCKS",
@@ -46,7 +46,6 @@ __all__ = [
     "Loan",
     "Message",
     "Offer",
-    "Opened",
     "PageState",
     "Pages",
     "Ping",
@@ -157,12 +156,17 @@ class Request(Message, frozen=True, tag=1):
     """A decode rank's request to one prefill rank, usually for a prompt's KV.
 
     A prompt that is staged through host memory may be requested in several *segments*. A *packed* request lists ``pieces``, which
-    are some heads of a layer, instead of whole blocks. :class:`kvferry.control.HandOver` documents the fields that both classes
-    have.
+    are some heads of a layer, instead of whole blocks.
 
     Attributes:
-        local_rank: Selects the sending rank of a Python ``Client``. It is None between vLLM engines, which use ``rank``,
-            ``dp_rank`` and ``part``.
+        local_rank: Selects the sending rank of a Python ``Client``. It is None between vLLM engines, which use ``rank`` and
+            ``dp_rank``.
+        rank: The prefill rank: its pipeline stage times the tensor-parallel size, plus its tensor-parallel rank.
+        early: Whether the prefill may not have started yet.
+        digest: Identifies the prompt as the decode rank sees it.
+        reader: This request's index among the ``num_readers`` that the prefill rank receives for the prompt.
+        is_redundant: Whether another rank sends the same KV, so that this one only releases its copy.
+        num_missing: The number of trailing blocks to send from each KV cache group.
         block_tokens: The decode rank's block size.
         num_blocks: The decode rank's block count for the whole prompt, or 0 in a packed request.
         num_cached: How many of those blocks the decode rank already has.
@@ -171,7 +175,6 @@ class Request(Message, frozen=True, tag=1):
         first_block: The index, among the decode rank's blocks of the prompt, of the first destination block.
         end_block: The number of leading blocks that a WATCH request waits for, or that contain a packed request's pieces. 0
             stands for the whole prompt.
-        lead: The address of the sidecar of prefill rank 0. Earlier releases serve WATCH requests only there.
         seconds: The timeout of this request.
         trace: W3C trace headers.
         path: RDMA or NIXL for a GPU-to-GPU transfer, and otherwise STAGED.
@@ -194,7 +197,6 @@ class Request(Message, frozen=True, tag=1):
     local_rank: Count | None = None
     rank: Count = 0
     dp_rank: Count = 0
-    part: Count = 0
     early: bool = False
     digest: bytes = b""
     weight_version: str = ""
@@ -211,7 +213,6 @@ class Request(Message, frozen=True, tag=1):
     first_block: Count = 0
     end_block: Count = 0
     pieces: tuple[Piece, ...] = ()
-    lead: str = ""
     seconds: Seconds = 30.0
     trace: dict[str, str] | None = None
     path: DevicePath = DevicePath.STAGED
@@ -232,7 +233,7 @@ class Request(Message, frozen=True, tag=1):
     def kind(self) -> Kind:
         """Whether the request is from vLLM or from kvferry's Python ``Client``.
 
-        Messages of earlier releases do not state this, so it is inferred from ``local_rank``, which vLLM leaves unset.
+        It is inferred from ``local_rank``, which vLLM leaves unset.
         """
         return Kind.VLLM if self.local_rank is None else Kind.CLIENT
 
@@ -260,7 +261,6 @@ class Answer(Message, frozen=True, tag=3):
     Attributes:
         promised: How many of its missing blocks the decode rank may now request, per KV cache group. If the two sides are sharded
             differently, it counts computed tokens instead. It is None in the final response.
-        split_tokens: The token at which the prefill instance stops, if the decode instance computes the rest of the prompt.
         loan: The prefill rank's blocks that the decode rank may read by NIXL. Such a response is not final, so ``promised`` is an
             empty tuple.
         tokens: An ID of each prefill rank's KV cache (not prompt tokens). A test transfer returns the IDs, and later requests
@@ -268,14 +268,13 @@ class Answer(Message, frozen=True, tag=3):
         may_retry: Whether only the GPU-to-GPU path has failed, so that every prefill rank still has the KV for a retry.
         blames_path: Whether a GPU-to-GPU transfer has failed or stalled. ``may_retry`` implies that.
         allows_offset: Whether later requests may list only the blocks to fill, instead of the block table from the start of the
-            prompt. It is set if both sides have the same block size. Up to release 0.6, responses with KV leave it unset.
+            prompt. It is set if both sides have the same block size.
     """
 
     id: int = 0
     promised: tuple[Count, ...] | None = None
     reports: tuple[HandoffReport, ...] = ()
     metadata: bytes = b""
-    split_tokens: int = 0
     error: KvferryError | None = None
     loan: Loan | None = None
     tokens: tuple[int, ...] = ()
@@ -341,11 +340,9 @@ class Offer(Message, frozen=True, tag=11):
     lengths: tuple[Count, ...]
     digest: bytes = b""
     weight_version: str = ""
-    part: Count = 0
     has_all_tokens: bool = False
     namespace: Namespace = NO_NAMESPACE
     num_tokens: int = 0
-    split_tokens: int = 0
     keep_seconds: Seconds = 0.0
     num_readers: Count = 0
     is_reusable: bool = False
@@ -359,8 +356,7 @@ class Offer(Message, frozen=True, tag=11):
     def kind(self) -> Kind:
         """Whether the KV's sender is vLLM or kvferry's Python ``Client``.
 
-        The messages of earlier releases have no field for this, so it is inferred from ``num_readers``, which only a ``Client``
-        sets.
+        It is inferred from ``num_readers``, which only a ``Client`` sets.
         """
         return Kind.CLIENT if self.num_readers else Kind.VLLM
 
@@ -438,12 +434,13 @@ class Withdraw(Message, frozen=True, tag=15):
 
 
 class WithdrawName(Message, frozen=True, tag=16):
-    """Cancels the hand-off ``name`` on behalf of the Python ``Client`` that was to send it.
+    """Cancels the hand-off ``name`` on behalf of the rank that was to send it.
 
-    All pending and future requests for its KV fail, even if the client has not started the hand-off yet.
+    All pending and future requests for its KV fail, even if the rank has not started the hand-off yet.
     """
 
     name: RequestId
+    kind: Kind = Kind.CLIENT
 
 
 class Expect(Message, frozen=True, tag=17):
@@ -462,9 +459,6 @@ class Fill(Message, frozen=True, tag=18):
         sources: The requests to send, each with the HOST:PORT of its prefill sidecar.
         receive: If set, the sidecar attaches a grant to the requests, which permits peers to write the destination blocks.
         num_bytes: If set, the number of bytes that the prefill ranks must send in total.
-        is_first: Whether the engine's other ranks send their own ``Fill`` for this prompt at the same time. Only a sidecar of
-            release 0.7 or earlier waits for them.
-        reports_grant: Whether to tell the rank the grant's ID, in an :class:`Opened` message.
         path: RDMA means that peers write straight into the rank's GPU cache. NIXL means that the rank reads the KV itself, and
             needs no grant.
         reports_progress: Whether to report partial progress in :class:`Arrived` messages. A sidecar may ignore this.
@@ -474,8 +468,6 @@ class Fill(Message, frozen=True, tag=18):
     sources: tuple[tuple[str, Request], ...]
     receive: Receive | None = None
     num_bytes: int = 0
-    is_first: bool = False
-    reports_grant: bool = False
     path: DevicePath = DevicePath.STAGED
     reports_progress: bool = False
 
@@ -629,14 +621,6 @@ class Expected(Message, frozen=True, tag=35):
     error: KvferryError | None = None
 
 
-class Opened(Message, frozen=True, tag=36):
-    """Tells the decode rank which write permission (grant) the sidecar has opened for its receive operation ``id``."""
-
-    id: int
-    grant: GrantId
-    epoch: Epoch
-
-
 class Arrived(Message, frozen=True, tag=37):
     """Tells the decode rank that the KV before ``end_token`` has arrived. It is unverified until the final :class:`Answer`."""
 
@@ -644,4 +628,4 @@ class Arrived(Message, frozen=True, tag=37):
     end_token: int
 
 
-ToRank: TypeAlias = Stage | Unstage | Drained | Watched | Released | Expected | Opened | Arrived | Answer | Timings
+ToRank: TypeAlias = Stage | Unstage | Drained | Watched | Released | Expected | Arrived | Answer | Timings

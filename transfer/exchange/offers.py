@@ -25,7 +25,7 @@ from kvferry.transfer.exchange.direct import (
     make_pattern_offer,
 )
 from kvferry.transfer.exchange.kinds import make_receiver_error
-from kvferry.transfer.exchange.messages import Answer, Kind
+from kvferry.transfer.exchange.messages import Answer
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import (
@@ -216,6 +216,6 @@ _HANDLERS: dict[type, Callable[[OfferTable, Any], object]] = {
     m.Exposed: lambda table, event: table.exposed.update({event.view: event}),
     m.Staged: lambda table, event: table._deliveries.take_staged(event),
     m.Withdraw: lambda table, event: table._book.withdraw(event),
-    m.WithdrawName: lambda table, event: table._book.decline(Kind.CLIENT, event.name, "sender"),
+    m.WithdrawName: lambda table, event: table._book.decline(event.kind, event.name, "sender"),
     m.Expect: lambda table, event: table._outbox.commands.extend(table._names.expect(event.name)),
 }

@@ -128,7 +128,7 @@ def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Tic
         obstacle = f"blocks have {block_tokens} tokens here and {size} there"
         hint = "Use the same --block-size on both."
     if offer.needs_pieces and not request.pieces:
-        obstacle = "the request lacks remote_sharding, because the router or the decode instance is older than this instance"
+        obstacle = "the request lacks remote_sharding, because the router has not forwarded it"
     if obstacle:
         raise LayoutMismatchError("the KV cache cannot be resharded", where=WHERE, why=obstacle, hint=hint)
     first = grant.cached_tokens // size

@@ -49,4 +49,4 @@ class Unfinished(Generic[T]):
 
 def _identify(request: Request, address: str) -> object:
     """Leave out the reader, which not every request states. One reader's last request thus counts for all on its channel."""
-    return address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
+    return address, request.name, request.local_rank, request.dp_rank, request.rank

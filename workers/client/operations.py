@@ -298,7 +298,7 @@ class BaseClient:
         # TP ranks. So derive the replica's index from local_rank, which is unique on the sidecar, and register that index as the
         # DP rank.
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)
-        rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
+        rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, wants_store=False, dp_rank=replica)
         rank = replace(rank, pci_address=worker.pci_address)
         views = None
         is_direct = path is not DevicePath.STAGED

@@ -37,7 +37,7 @@ class Link(Protocol):
 class SidecarLink:
     """The Unix socket channel to the sidecar's pool at ``pool_dir``.
 
-    Raises OSError if the sidecar does not accept hand-off channels, as in early releases.
+    Raises OSError if the sidecar does not accept the connection.
 
     Attributes:
         shared: The channel, if a waiting thread may read it too. That needs ``serial``, whose lock then orders the reads.

@@ -70,8 +70,6 @@ class Incoming(Struct, eq=False):
         after: A device event recorded after the last use of the destination blocks.
         on_end: Called once, under the hand-off engine's lock, when nothing writes the destination blocks any more. ``error`` is
             then final.
-        on_opened: Called once the sidecar lets peers write the destination blocks. Use it only for loads that are received in one
-            batch.
         checks_size: Whether to check the number of bytes received. If the caller chose the prefill ranks, they may lack some of
             this rank's layers or heads.
         on_held: Called before ``on_end`` if the load has failed but its blocks cannot be reused yet, because an RDMA or NIXL
@@ -91,7 +89,6 @@ class Incoming(Struct, eq=False):
     watched: Sources
     after: DeviceEvent | None
     on_end: Callable[[Incoming], None]
-    on_opened: Callable[[m.Opened], None] | None = None
     checks_size: bool = False
     on_held: Callable[[Incoming], None] | None = None
     is_staged: bool = False
@@ -151,7 +148,7 @@ class Receiver:
         self._loads: dict[Incoming, None] = {}
         # A peer gets the next load's requests early. It orders them itself, and can then switch without a round trip.
         self._turns = Turns[Incoming](max_parts_ahead=MAX_CREDITS + 1)
-        # The peers whose responses have shown that they can fill a cache in place in several parts, which release 0.1 cannot.
+        # The peers whose responses have shown that they can fill a cache in place in several parts.
         self._splitting_peers: set[Hashable] = set()
         self._loop = loop
         self._now = loop.time if loop else time.monotonic
@@ -177,7 +174,7 @@ class Receiver:
             load.watch = new_key()
             load.promised = ()
             self._watches[load.watch] = load
-            self._outbox.post(m.Fill(load.watch, load.watched, is_first=load.plan is not None))
+            self._outbox.post(m.Fill(load.watch, load.watched))
         self._advance(load)
 
     def abort(self, load: Incoming, error: KvferryError) -> None:
@@ -206,11 +203,7 @@ class Receiver:
         for fill in list(self._fills):
             self.handle(m.Answer(fill, error=error))
 
-    def handle(self, message: m.Answer | m.Opened | m.Arrived) -> None:
-        if isinstance(message, m.Opened):
-            if (segment := self._fills.get(message.id)) and segment.load.on_opened:
-                segment.load.on_opened(message)
-            return
+    def handle(self, message: m.Answer | m.Arrived) -> None:
         if isinstance(message, m.Arrived):
             if (segment := self._fills.get(message.id)) and segment.load.error is None:
                 self._upload(segment, message.end_token // self._block_tokens - len(segment.credit.before))
@@ -459,17 +452,13 @@ class Receiver:
         name = RequestId(f"{load.name}#s{segment.number}") if segment.number else load.name
         wanted = Receive(name, len(table) * size, table, len(before) * size, credit.sources[0][1].seconds)
         num_bytes = len(slots) * self._block_bytes * load.checks_size
-        is_first = not segment.number
         load.unannounced = ()
         segment.fill = new_key()
         self._fills[segment.fill] = segment
-        reports_grant = load.on_opened is not None
         segment.posted_at = self._now()
         segment.may_await_prefill = load.promised is not None or (load.turn is None and credit.sources[0][1].early)
         sources = credit.sources if load.turn is None else self._stamp_requests(segment, load.turn)
-        self._outbox.post(
-            m.Fill(segment.fill, sources, wanted, num_bytes, is_first, reports_grant, reports_progress=credit.has_segments)
-        )
+        self._outbox.post(m.Fill(segment.fill, sources, wanted, num_bytes, reports_progress=credit.has_segments))
         if load.turn is not None and not segment.part_bytes:  # It has waited for its slots.
             self._begin_part(segment, load.turn)
             self._advance(load)

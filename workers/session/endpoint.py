@@ -1,4 +1,4 @@
-"""Serves and makes one rank's engine-to-engine RPCs (the gRPC ConnectorService), which its sidecar relays."""
+"""Registers a rank with its sidecar, and serves the sidecar's calls to that rank."""
 
 from __future__ import annotations
 
@@ -26,29 +26,26 @@ _IDLE_SECONDS = 7200.0
 
 
 class RankEndpoint:
-    """One rank's gRPC endpoint: serves the RPCs in ``services`` to its sidecar, and calls other engines. Event loop only."""
+    """One rank's gRPC endpoint: serves the RPCs in ``services`` to its sidecar, and calls other sidecars. Event loop only."""
 
     def __init__(self, rank: OpenRank, services: Services) -> None:
         self._rank = rank
         self._services = services
         self._servers: dict[str, grpc.aio.Server] = {}
         self._peers = Channels(SystemClock(), _IDLE_SECONDS)
-        self._sidecar = ""
 
     async def register(self, socket_dir: Path) -> RankPools:
-        """Have the sidecar create this rank's memory pools, and start the gRPC server to which it relays other engines' calls."""
+        """Have the sidecar create this rank's memory pools, and start the gRPC server that answers the sidecar."""
         pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
-        self._sidecar = f"unix:{socket_dir}/control.sock"
         socket = socket_dir / pools.transfer / "engine.sock"
         await self._listen(f"unix:{socket}")
         allow_sidecar(socket)
         return pools
 
-    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float, *, is_relayed: bool = True) -> A:
-        """Call the engine at HOST:PORT. The call goes through this rank's sidecar unless ``is_relayed`` is false."""
+    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
+        """Call another engine's sidecar at HOST:PORT."""
         await self._peers.close_idle(())
-        target = rpc.with_route(self._sidecar, address) if is_relayed else address
-        return await rpc.call(self._peers.to(target), method, request, seconds, f"engine at {address}")
+        return await rpc.call(self._peers.to(address), method, request, seconds, f"engine at {address}")
 
     async def close(self, seconds: float = 0.0) -> None:
         """Close all connections, after giving incoming calls ``seconds`` to end. The rank can register again."""
@@ -58,11 +55,10 @@ class RankEndpoint:
         for server in self._servers.values():
             await rpc.stop(server, seconds)
 
-    async def _listen(self, address: str) -> str:
-        """Serve on ``address``, replacing an earlier server whose socket may have been deleted. Return the bound target."""
+    async def _listen(self, address: str) -> None:
+        """Serve on ``address``, replacing an earlier server whose socket may have been deleted."""
         if (previous := self._servers.pop(address, None)) is not None:
             await rpc.stop(previous, 0)
-        server = self._servers[address] = await rpc.new_server(self._services, is_local=address.startswith("unix:"))
-        target = rpc.bind(server, address)
+        server = self._servers[address] = await rpc.new_server(self._services, is_local=True)
+        rpc.bind(server, address)
         await server.start()
-        return target

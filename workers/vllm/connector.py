@@ -94,8 +94,6 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         """Request head-major pages on GPUs, in a block-major cache if possible. The CPU backend has only one layout."""
         if not cls.is_on_gpu(vllm_config):
             return None
-        if settings_of(vllm_config.kv_transfer_config.kv_connector_extra_config).most_ranks:
-            return "HND"
         features = FeatureSet(ADAPTER)
         features.start(Place.CACHE_LAYOUT, vllm_config)
         return next((choose() for choose in features.list_handlers(LayoutHooks.choose_layout)), "HND")
@@ -214,8 +212,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         """
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        if self._worker.plan is not EMPTY_PLAN:
-            self._worker.side.wait_for_layer(layer_name)
+        """Do nothing, because vLLM runs a request only once its load has ended."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **_: object) -> None:
         if self._worker.plan is not EMPTY_PLAN:
@@ -227,14 +224,6 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         """Return the finished transfers. vLLM calls this once per step, and polls it between steps."""
         return self._worker.take_results(finished_req_ids)
-
-    def get_block_ids_with_load_errors(self) -> set[int]:
-        """Return the blocks that this step has read although they failed to arrive.
-
-        That happens only in a split prefill, where the step computes the end of a prompt while its prefix arrives. Other load
-        failures are reported per request.
-        """
-        return set(self._worker.side.agent.take_lost())
 
     def build_connector_worker_meta(self) -> RankReport | None:
         return self._worker.take_report()

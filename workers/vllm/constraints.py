@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvferry.errors import ConfigError
 from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.api import can_load_replayed_windows
 from kvferry.workers.vllm.compat.caches import (
@@ -59,15 +58,8 @@ def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
     return ""
 
 
-def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings: Settings) -> None:
+def require_supported(groups: Sequence[CacheGroup], settings: Settings) -> None:
     """Raise ConfigError for a combination of settings under which hand-offs cannot work."""
-    topology = read_topology(engine)
-    if settings.most_ranks and (topology.pp_size > 1 or topology.has_context_parallelism or settings.reshard):
-        raise ConfigError(
-            "the connector does not support this parallel configuration",
-            why="max_tp_size is set with pipeline parallelism, context parallelism or reshard",
-            hint="Remove it from all instances.",
-        )
     if any(group.is_replayed for group in groups) and not can_load_replayed_windows():
         raise refuse_cache("its sliding window is replayed after a load", "Upgrade to vLLM 0.32 or newer.")
     if is_rearranged(groups) and not settings.reshard:

@@ -15,7 +15,7 @@ from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Adapter, StoreAccess, StorePlan
 from kvferry.workers.vllm.topology import Sharding
 
-__all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "SplitQuery", "StepPlan", "digest_of"]
+__all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
 # Prompts are hashed in chunks of this size. The hash state after each chunk is cached, so that a prefix that recent prompts share
@@ -81,8 +81,6 @@ class Prompt:
         blocks: The prompt's block IDs in token order, for each KV cache group. This is empty before the prefill's last step, when
             only the counts in ``num_blocks`` are known.
         digest: A hash of the prompt's tokens and other inputs.
-        tokens: If the prefill is split between this engine and the decode instance, the number of tokens computed here. Otherwise
-            0.
         has_all_tokens: Whether ``blocks`` is one list that starts at token 0. Only then may the decode instance use another block
             size.
         num_tokens: The prompt's length, for hand-off reports.
@@ -94,7 +92,6 @@ class Prompt:
     name: RequestId
     blocks: tuple[tuple[BlockId, ...], ...]
     digest: bytes = b""
-    tokens: int = 0
     adapter: Adapter | None = None
     has_all_tokens: bool = False
     namespace: Namespace = NO_NAMESPACE
@@ -157,7 +154,6 @@ class Load:
         blocks: The destination blocks: first the already cached blocks of all KV cache groups, and then the missing ones.
         cached_tokens: Number of leading tokens that are already present.
         digest: Identifies the prompt's tokens and other inputs.
-        in_step: Whether this step computes the end of the prompt while the KV of its prefix arrives.
         num_missing: Number of blocks to receive for each KV cache group.
         ends: For each group, the index in its block table just after the last block to receive.
         overlaps_step: Whether the load may start while the previous step still runs, because no queued kernel uses its blocks.
@@ -172,7 +168,6 @@ class Load:
     blocks: tuple[BlockId, ...]
     cached_tokens: int
     digest: bytes = b""
-    in_step: bool = False
     adapter: Adapter | None = None
     num_missing: tuple[int, ...] = ()
     ends: tuple[int, ...] = ()
@@ -193,14 +188,6 @@ class LoadHold:
 
 
 @dataclass(frozen=True, slots=True)
-class SplitQuery:
-    """Asks the prefill instance ``source`` how many tokens of a prompt it computes. The decode instance computes the rest."""
-
-    request: RequestId
-    source: Source
-
-
-@dataclass(frozen=True, slots=True)
 class StepPlan:
     """The connector's work for one step.
 
@@ -209,7 +196,6 @@ class StepPlan:
         unwanted: Finished prefills whose KV no decode instance will request, for example because they were aborted.
         declined: Remote prompts whose KV this engine will not request.
         stored: Operations on the KV store.
-        asked: Queries that ask prefill instances how many tokens of a prompt they compute.
         chunks: Blocks that decode instances may read after the step.
         abandoned: Prefills that were aborted or preempted.
         hold: The ID of the scheduler's extra references on the blocks that this step copies to host memory, or 0. Each rank
@@ -227,7 +213,6 @@ class StepPlan:
     unwanted: tuple[RequestId, ...] = ()
     declined: tuple[Source, ...] = ()
     stored: StorePlan = EMPTY_STORE_PLAN
-    asked: tuple[SplitQuery, ...] = ()
     chunks: tuple[Chunk, ...] = ()
     abandoned: tuple[RequestId, ...] = ()
     hold: int = 0

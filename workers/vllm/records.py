@@ -25,7 +25,6 @@ class Prefill:
         name: The transfer ID.
         is_first: Whether this is the first of a request's ``n`` parallel samples. The others hand off no KV, and their responses
             refer to the first one's hand-off.
-        is_cut: Whether this instance prefills only the start of the prompt, and leaves the rest to the decode instance.
         attempt: The request's preemption count when its KV was last made available to decode instances. After another preemption,
             that must be done again.
         blocks: The blocks to hand off in each KV cache group, once the prefill has reached its last step.
@@ -38,7 +37,6 @@ class Prefill:
 
     name: RequestId
     is_first: bool = True
-    is_cut: bool = False
     attempt: int | None = None
     blocks: tuple[tuple[BlockId, ...], ...] = ()
     held: Sequence[KVCacheBlock] = ()
@@ -77,7 +75,6 @@ class Record:
         is_preempted: Whether a pause has ended its hand-off.
         is_counted: Whether this instance or the prefill instance has counted the prompt in the metric of where KV came from.
         num_cached: The tokens that vLLM's prefix cache had when vLLM last asked the connector how many more it can load.
-        loads_in_step: Whether its KV is loaded during the same step that computes the rest of its prompt.
         num_earlier_outputs: The number of output tokens that it had when vLLM last allocated its blocks.
         num_restored: The number of output tokens with which it arrived, if it resumes an interrupted stream.
         token_digest: The latest hash of the prompt's leading tokens, as (number of tokens, hash).
@@ -95,7 +92,6 @@ class Record:
     is_stale: bool = False
     has_failed_load: bool = False
     num_cached: int = 0
-    loads_in_step: bool = False
     num_earlier_outputs: int = 0
     num_restored: int = 0
     is_counted: bool = False

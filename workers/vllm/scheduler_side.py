@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvferry.common.protocol.digest import CHECKS_PROCESSOR, Field, with_field, without_processor
 from kvferry.common.protocol.features import OptionalFeature
@@ -15,7 +15,7 @@ from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.common.protocol.withdrawals import extend_weights
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
-from kvferry.types import BlockId, RequestId
+from kvferry.types import RequestId
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.vllm.cache.groups import Groups, order_blocks
 from kvferry.workers.vllm.compat.checksums import drop_checksums, lacks_checksums
@@ -25,7 +25,6 @@ from kvferry.workers.vllm.compat.requests import (
     get_first_sample_id,
     get_sample_id,
     has_failed,
-    has_plain_prompt,
     is_loading,
     may_chain_block_copies,
     may_reuse_kv,
@@ -34,7 +33,6 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.speculation import rewind
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
-from kvferry.workers.vllm.extras import start_split_points
 from kvferry.workers.vllm.handoff.params import Renewals, Source, source_of
 from kvferry.workers.vllm.handoff.prefills import PrefillPlanner
 from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
@@ -45,10 +43,7 @@ from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Record, RecordTable, RequestView, Wait
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
-from kvferry.workers.vllm.topology import Shards, Topology
-
-if TYPE_CHECKING:
-    from kvferry._released.vllm.split_scheduler import SplitPoints
+from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["SchedulerSide"]
 
@@ -60,13 +55,8 @@ class SchedulerSide:
 
     Args:
         engine: This engine's ID.
-        parts: The shards into which rank 0 divides its KV heads for hand-offs. There is only one unless the connector setting
-            ``max_tp_size`` is given.
         step_tokens: Maximum number of tokens per step.
-        has_store: Whether a KV store is configured as a separate daemon. If the store is inside the sidecar instead, the
-            scheduler learns of it from the ranks.
         has_events: Whether KV events are enabled.
-        can_wait: Whether a step can wait for KV layer by layer, to compute a prompt's end while its prefix still arrives.
         hands_off: Whether this connector transfers KV from prefill to decode. If not, it leaves ``kv_transfer_params`` to another
             connector.
         lease_seconds: How long prefill instances keep KV unless its lease is renewed.
@@ -77,13 +67,10 @@ class SchedulerSide:
     def __init__(
         self,
         engine: str,
-        parts: Shards,
         groups: Groups,
         step_tokens: int,
         *,
-        has_store: bool = False,
         has_events: bool = False,
-        can_wait: bool = True,
         media: MediaHasher | None = None,
         adapters: AdapterFiles | None = None,
         topology: Topology | None = None,
@@ -95,30 +82,21 @@ class SchedulerSide:
         self.weights = EngineWeights()
         self.stale_embeddings: StaleEmbeddings | None = None  # This is set if the model takes media and its weights can change.
         self.meter = PromptMeter()
-        # Tracks where prompts are divided between the prefill and decode instances (split prefill). It is created for the first
-        # request whose kv_transfer_params allow that with may_share.
-        self.splits: SplitPoints | None = None
         self.store: StoreScheduler
         self._pool: BlockPool
         self._engine = engine
-        self._shards = parts
         self._groups = groups
         self._step_tokens = step_tokens
-        self._topology = topology = topology or Topology(tp_size=parts.ranks)
+        self._topology = topology = topology or Topology()
         self._media = media or MediaHasher()
         self._adapters = adapters or AdapterFiles()
         self._hands_off = hands_off
         self._can_resume = can_resume
         self._has_checksums = has_checksums
         self._has_events = has_events
-        is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
-        self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
         self._sidecars: dict[int, SidecarStatus] = {}  # The latest status of each rank's sidecar, such as its address, by rank.
         self._withdrawal_salt = ""
         self._num_unidentified = 0
-        # The blocks of the latest request that computed the end of its prompt while the prefix was still arriving. They are
-        # evicted from the prefix cache if that transfer fails.
-        self._unverified: tuple[BlockId, ...] = ()
 
         self._records = RecordTable()
         self.requests: Mapping[RequestId, Request] = RequestView(self._records.unfinished)
@@ -213,8 +191,6 @@ class SchedulerSide:
             first_sample = self._records.unfinished.get(first_id) or self._records.kept.get(first_id)
             self._prefill_planner.add_request(record, first_sample, num_outputs)
         self._records.add(record)
-        if self.splits is None and (request.kv_transfer_params or {}).get("may_share"):
-            self.splits = start_split_points()
         if not (request.kv_transfer_params or {}).get("do_remote_prefill"):
             self._records.set_wait(record, record.wait._replace(needs_state=True))
         if not self.weights.is_checking:
@@ -270,10 +246,6 @@ class SchedulerSide:
         """Apply the ranks' reports after their sidecars appeared, disappeared or changed address."""
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
-        if all(status.has_store for status in self._sidecars.values()):
-            # With a KV store, turn off split prefill, in which the decode instance computes the end of a prompt. The KV of that
-            # end would never be written to the store.
-            self._may_share = False
         self._prefill_planner.update_sidecars(self._sidecars)
 
     def take_num_unidentified(self) -> int:
@@ -295,9 +267,7 @@ class SchedulerSide:
         if record.source is None:
             if self._prefill_planner.shorten_later_sample(record, computed):
                 return None, False
-            self._split_prompt(record, computed)
             record.num_cached = computed
-            record.loads_in_step = False
             stored = self.store.count_stored(request, computed)
             # Report no hit for a request that may not reuse KV. Its store lookup still runs, so that its missing blocks get
             # stored.
@@ -310,11 +280,7 @@ class SchedulerSide:
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
             return 0, False
-        split_point = record.source.tokens if self.splits is None else self.splits.tokens(record.id, record.source)
-        if split_point is None:
-            return None, False
-        whole = self._groups.tokens(request.num_prompt_tokens + record.source.num_outputs)
-        end = min(split_point or whole, whole)
+        end = self._groups.tokens(request.num_prompt_tokens + record.source.num_outputs)
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
@@ -324,15 +290,8 @@ class SchedulerSide:
         if self.may_skip_states and tokens <= self._count_partial_hit():
             self._records.set_wait(record, record.wait._replace(needs_state=True))
             return None, False
-        # A step may wait for arriving KV only if this is the engine's only request. The wait would block all others, and could
-        # deadlock two engines that prefill for each other.
-        is_alone = len(self._records.unfinished) == 1 and self._may_share
-        # A step can compute the end of a prompt while the prefix's KV is still arriving, but only if the prefix ends on a block
-        # boundary. Transfers write whole blocks, and would otherwise overwrite KV that the step computes.
-        in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
         record.num_cached = computed
-        record.loads_in_step = in_step
-        return tokens, bool(tokens) and not in_step
+        return tokens, bool(tokens)
 
     def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
@@ -343,7 +302,7 @@ class SchedulerSide:
             self._declined.append(record.early_source)
             record.early_source = None
         num_reserved = 0
-        if tokens and not record.loads_in_step:
+        if tokens:
             num_left = request.num_tokens - record.num_cached - tokens
             num_reserved = self._groups.count_window_blocks(min(num_left, self._step_tokens))
             # The hand-off can include the first output token, whose KV may not fit into the prompt's last block. Reserve one more
@@ -369,7 +328,6 @@ class SchedulerSide:
             return
         self._forget_source(record)
         start = record.num_cached
-        in_step = record.loads_in_step
         # If vLLM loads fewer tokens than the connector reported as available, the hand-off fails safely. The two instances then
         # hash different numbers of prompt tokens, so the prefill instance refuses the transfer and vLLM recomputes the prompt.
         end = start + tokens
@@ -390,7 +348,6 @@ class SchedulerSide:
             blocks=load.blocks,
             cached_tokens=num_cached,
             digest=digest,
-            in_step=in_step,
             adapter=adapter,
             num_missing=num_missing,
             ends=ends,
@@ -405,9 +362,6 @@ class SchedulerSide:
             _isolate(record)
         if num_provisional := self._groups.count_provisional():
             record.num_final = end - num_provisional
-        if in_step:
-            self._renewals.discard(record.id)
-            self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
     def list_loaded_groups(self, request: Request) -> tuple[int, ...]:
         """Return the indices of the KV cache groups into which the connector loads KV for ``request``.
@@ -460,13 +414,6 @@ class SchedulerSide:
                 record.has_failed_load = True
                 self._records.set_wait(record, record.wait._replace(is_recomputing=True))
 
-    def evict_failed_split(self) -> None:
-        """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache.
-
-        In a split prefill, the decode instance computes the end of a prompt while the KV of its prefix is still arriving.
-        """
-        self._pool.evict_blocks(set(self._unverified))
-
     def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
         if self._may_chain_copies:
@@ -475,8 +422,7 @@ class SchedulerSide:
         stored = self.store.build_plan(step, self.requests)
         self._records.note_step()
         renewed = self._renewals.take_due(time.monotonic())
-        asked = () if self.splits is None else self.splits.take_asked()
-        if not (self._loads or self._declined or self._preempted or asked or renewed) and stored is EMPTY_STORE_PLAN:
+        if not (self._loads or self._declined or self._preempted or renewed) and stored is EMPTY_STORE_PLAN:
             return plan
         plan = replace(
             plan,
@@ -484,7 +430,6 @@ class SchedulerSide:
             declined=tuple(self._declined),
             preempted=tuple(self._preempted),
             stored=stored,
-            asked=asked,
             renewed=renewed,
         )
         self._loads = []
@@ -496,15 +441,13 @@ class SchedulerSide:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
         record = self._records.finish(request.request_id)
         self._renewals.discard(record.id)
-        if self.splits is not None:
-            self.splits.ended(record.id)
         if record.source is not None:
             # The request was aborted before its load was planned, so tell the prefill instance to free its KV.
             self._declined.append(record.source)
         # Store the output's KV for aborted requests too, because the API server aborts a request when it finds a stop string.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
-        is_kept, params = self._prefill_planner.finish_request(record, blocks, engine=self._engine, may_share=self._may_share)
+        is_kept, params = self._prefill_planner.finish_request(record, blocks, engine=self._engine)
         if params and self._media.has_processor:
             params[CHECKS_PROCESSOR] = True
         return is_kept, params
@@ -535,8 +478,6 @@ class SchedulerSide:
     def _forget_source(self, record: Record) -> None:
         record.source = None
         record.request.kv_transfer_params["do_remote_prefill"] = False
-        if self.splits is not None:
-            self.splits.ended(record.id)
 
     def _count_partial_hit(self) -> int:
         """Return by how many tokens vLLM's prefix cache hit can exceed the length that it tells the connector.
@@ -614,31 +555,11 @@ class SchedulerSide:
     def _read_source(self, request: Request) -> Source | None:
         """Return the prefill instance that a new request's ``kv_transfer_params`` name, or None if there is no usable one."""
         try:
-            source = source_of(request.kv_transfer_params) if self._hands_off else None
+            return source_of(request.kv_transfer_params) if self._hands_off else None
         except InvalidRequestError as error:
             log.warning("recomputing the prompt of request %s: %s", request.request_id, error)
             request.kv_transfer_params["do_remote_prefill"] = False
             return None
-        if source is None or not self._shards.is_cut or (source.pp_size == 1 and self._shards.fit(source.tp_size)):
-            return source
-        why = f"the prefill instance has {len(source.addresses)} ranks and this engine has {self._shards.ranks}"
-        hint = "Remove max_tp_size from both, and forward kv_transfer_params unchanged."
-        log.warning("recomputing the prompt of request %s: %s. %s", request.request_id, why, hint)
-        request.kv_transfer_params["do_remote_prefill"] = False
-        self._declined.append(source)
-        return None
-
-    def _split_prompt(self, record: Record, computed: int) -> None:
-        """Truncate a prefill request's prompt if the decode instance is to compute its end (split prefill)."""
-        request = record.request
-        prefill = record.prefill
-        if prefill is None or not (prefill.is_first and request.kv_transfer_params.pop("may_share", False)):
-            return
-        if self.splits is not None and self._may_share and has_plain_prompt(request):
-            tokens = self.splits.choose(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
-            if tokens < request.num_prompt_tokens:
-                self._prefill_planner.cut_prompt(request, tokens)
-                prefill.is_cut = True
 
 
 def _has_kv(request: Request) -> bool:

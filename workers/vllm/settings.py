@@ -9,9 +9,7 @@ from typing import Any
 
 from kvferry.common.values import (
     file_path,
-    parse_address,
     parse_bool,
-    parse_count,
     parse_duration,
     parse_enum,
     parse_name,
@@ -26,17 +24,19 @@ __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
 _RANK = "{rank}"
 _DP_RANK = "{dp_rank}"
-_DEFAULT_LISTEN = "127.0.0.1:0"
-_ALIASES = {"max_tp_size": "most_ranks"}
+_UNEQUAL_SIZES = "Delete it. Unequal tensor-parallel sizes work without it."
+_REMOVED = {
+    "listen": "Delete it. The sidecar serves hand-offs, at the addresses of its options listen and data_listen.",
+    "max_tp_size": _UNEQUAL_SIZES,
+    "most_ranks": _UNEQUAL_SIZES,
+}
 _PARSERS: dict[str, Callable[[str], object]] = {
     "socket_dir": file_path,
     "store_dir": file_path,
-    "listen": parse_address,
     "mtls_dir": file_path,
     "attach_seconds": parse_duration,
     "load_seconds": parse_duration,
     "keep_seconds": parse_duration,
-    "most_ranks": parse_count,
     "weight_version": parse_name,
     "staging_bytes": parse_size,
     "gpudirect": parse_bool,
@@ -53,16 +53,13 @@ class Settings:
     Attributes:
         socket_dir: The sidecar's socket directory. If it is None, a sidecar that the engine starts uses a temporary directory,
             and without such a sidecar hand-offs are disabled.
-        listen: If set, the HOST:PORT at which the engine itself, instead of its sidecar, serves hand-off requests.
         attach_seconds: How long the engine waits for its sidecar before it starts without one.
         load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
         keep_seconds: How long a prefill instance holds KV that has not been requested.
         store_dir: The socket directory of a separate store daemon. With None, the sidecar's store is used if it has one.
-        most_ranks: The ``max_tp_size`` setting: the largest tensor-parallel size among the engines that exchange KV. It is needed
-            only if some of them run kvferry 0.1.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
-        mtls_dir: The directory of the mTLS certificate for ``listen`` and for calls that bypass the sidecar. It must be a
-            sidecar's certificate. With None, those connections are not encrypted.
+        mtls_dir: The directory of the mTLS certificate for calls that bypass the sidecar. It must be a sidecar's
+            certificate. With None, those connections are not encrypted.
         staging_bytes: The maximum size of each rank's pinned staging pool, if the KV cache is on a device.
         gpudirect: Whether the sidecar's RDMA NIC should read KV directly from the device.
         reshard: Whether to hand KV off in a format that is the same for all parallel sizes.
@@ -72,12 +69,10 @@ class Settings:
     """
 
     socket_dir: Path | None
-    listen: str = _DEFAULT_LISTEN
     attach_seconds: float = 30.0
     load_seconds: float = 30.0
     keep_seconds: float = 60.0
     store_dir: Path | None = None
-    most_ranks: int = 0
     weight_version: str = ""
     mtls_dir: Path | None = None
     staging_bytes: int = 2 << 30
@@ -92,10 +87,6 @@ class Settings:
         return self.device_path is not DevicePath.STAGED
 
     @property
-    def has_listener(self) -> bool:
-        return self.listen != _DEFAULT_LISTEN
-
-    @property
     def has_daemon_per_rank(self) -> bool:
         return _RANK in str(self.socket_dir)
 
@@ -104,14 +95,12 @@ class Settings:
         return _DP_RANK in str(self.socket_dir)
 
     def of_rank(self, rank: int, dp_rank: int = 0) -> Settings:
-        """Return one rank's settings: placeholders in directories are replaced, and a fixed port is offset by the rank."""
+        """Return one rank's settings, in whose directories the placeholders are replaced."""
         own = [
             folder and Path(str(folder).replace(_RANK, str(rank)).replace(_DP_RANK, str(dp_rank)))
             for folder in (self.socket_dir, self.store_dir)
         ]
-        host, _, port = self.listen.rpartition(":")
-        listen = f"{host}:{int(port) + rank}" if port.isdecimal() and int(port) else self.listen
-        return replace(self, socket_dir=own[0], store_dir=own[1], listen=listen)
+        return replace(self, socket_dir=own[0], store_dir=own[1])
 
 
 def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
@@ -126,14 +115,12 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
     if sidecar and (nested := sidecar.pop("socket_dir", None)) and extra.setdefault("socket_dir", nested) != nested:
         raise _invalid("socket_dir and the socket_dir in sidecar have different values")
     for name, value in extra.items():
-        key = _ALIASES.get(name, name)
-        if key not in _PARSERS:
-            raise _invalid(f"{name} is not a known setting", f"The settings are: {', '.join(['sidecar', *_PARSERS, *_ALIASES])}.")
-        if value is None or value == "":
-            continue
-        setting = _parse(name, value, _PARSERS[key])
-        if parsed.setdefault(key, setting) != setting:
-            raise _invalid(f"{key} and its alias have different values")
+        if name in _REMOVED:
+            raise _invalid(f"the setting {name} has been removed", _REMOVED[name])
+        if name not in _PARSERS:
+            raise _invalid(f"{name} is not a known setting", f"The settings are: {', '.join(['sidecar', *_PARSERS])}.")
+        if value is not None and value != "":
+            parsed[name] = _parse(name, value, _PARSERS[name])
     socket_dir = None if "store_dir" in parsed or sidecar is not None else DEFAULT_SOCKET_DIR
     settings = Settings(**{"socket_dir": socket_dir, **parsed}, sidecar=sidecar)
     if settings.store_dir == settings.socket_dir:

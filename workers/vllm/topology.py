@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import gcd
 from typing import Any, NamedTuple
 
-from kvferry.layout import Layout
-from kvferry.types import BlockId, RequestId
-
-__all__ = ["Place", "Sharding", "Shards", "Topology", "read_topology"]
+__all__ = ["Place", "Sharding", "Topology", "read_topology"]
 
 
 class Place(NamedTuple):
@@ -45,67 +41,6 @@ class Sharding:
         stage, within = divmod(rank, self.pcp_size * self.tp_size)
         pcp_rank, tp_rank = divmod(within, self.tp_size)
         return Place(stage, tp_rank, (tp_rank * self.pcp_size + pcp_rank) % self.dcp_size)
-
-
-@dataclass(frozen=True, slots=True)
-class Shards:
-    """How a rank divides its KV heads into shards that are handed off separately.
-
-    Normally, one shard has all of the rank's heads. With the legacy setting ``max_tp_size``, ranks split their heads further, so
-    that engines of different tensor-parallel sizes have equal shards and can exchange them.
-
-    Attributes:
-        ranks: The engine's tensor-parallel size.
-        own: Number of shards per rank.
-        is_cut: Whether ``max_tp_size`` is set.
-    """
-
-    rank: int = 0
-    ranks: int = 1
-    own: int = 1
-    is_cut: bool = False
-
-    @property
-    def first(self) -> int:
-        """The index of this rank's first shard of KV heads, counted across all tensor-parallel ranks.
-
-        Only the legacy setting ``max_tp_size`` divides a rank's heads into shards. Without it, the index is 0.
-        """
-        return self.rank * self.own if self.is_cut else 0
-
-    def fit(self, ranks: int) -> bool:
-        """Return whether a peer with the tensor-parallel size ``ranks`` divides its KV heads into the same shards."""
-        return ranks == self.ranks
-
-    def layout(self, whole: Layout) -> Layout:
-        """Convert the rank's KV layout ``whole`` into the layout that hand-offs use.
-
-        They differ only with the legacy setting ``max_tp_size``, which divides each block by KV head into smaller blocks.
-        """
-        return whole
-
-    def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
-        """Translate vLLM's block IDs into those that a hand-off uses for shard number ``part`` of this rank's KV heads.
-
-        By default, a rank has one shard, and the IDs are unchanged. Only the legacy setting ``max_tp_size`` splits its heads
-        further, so that engines with different TP sizes exchange shards of equal size.
-        """
-        return tuple(blocks)
-
-    def names(self, request: RequestId) -> tuple[RequestId, ...]:
-        """Return the IDs under which this rank hands off the KV of ``request``, one for each shard of its KV heads.
-
-        Without the ``max_tp_size`` setting, a rank has one shard, which uses the request's own ID.
-        """
-        return (request,)
-
-    def sources(self, addresses: Sequence[str]) -> list[tuple[str, int]]:
-        """Return where to fetch each shard of this decode rank's KV heads, as (prefill rank's address, shard index) pairs.
-
-        ``addresses`` has the address of every prefill rank. A rank has a single shard, with index 0, unless ``max_tp_size`` is
-        set. With that setting, shards are numbered across all ranks of the engine.
-        """
-        return [(addresses[self.rank], 0)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import inf
 from pathlib import Path
 
 import torch
@@ -22,7 +21,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
-from kvferry.types import RequestId, Role
+from kvferry.types import Role
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.adapters import describe_gpu
 from kvferry.workers.device.base import Device
@@ -35,7 +34,6 @@ from kvferry.workers.vllm.compat.polling import IdleAffinity
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.extras import choose_shards, localize_listener
 from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
 from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
@@ -68,7 +66,6 @@ class RankReport(KVConnectorWorkerMetadata):
 
     Attributes:
         store: The results of calls to the KV store, and of copies to and from it.
-        tokens: For each request whose prompt is divided between two instances, how many tokens the prefill instance computes.
         sidecars: The new status of each rank whose sidecar changed.
         released: The scheduler pins sets of blocks during transfers. Each rank adds a set's ID here when it is done with that
             set.
@@ -80,7 +77,6 @@ class RankReport(KVConnectorWorkerMetadata):
     """
 
     store: StoreReport = field(default_factory=StoreReport)
-    tokens: dict[RequestId, int] = field(default_factory=dict)
     weights: tuple[WeightReport, ...] = ()
     sidecars: dict[int, SidecarStatus] = field(default_factory=dict)
     released: tuple[int | LoadHold, ...] = ()
@@ -96,7 +92,6 @@ class RankReport(KVConnectorWorkerMetadata):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
         return RankReport(
             self.store + other.store,
-            self.tokens | other.tokens,
             self.weights + other.weights,
             self.sidecars | other.sidecars,
             self.released + other.released,
@@ -124,8 +119,7 @@ class WorkerSide:
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
-        ConfigError: The ``listen`` address is unavailable, ``staging_bytes`` is too small, or the GPU-to-GPU transport that
-            ``device_path`` requires cannot work.
+        ConfigError: ``staging_bytes`` is too small, or the GPU-to-GPU transport that ``device_path`` requires cannot work.
     """
 
     def __init__(
@@ -151,17 +145,15 @@ class WorkerSide:
         )
         settings_of_engine = settings
         settings = settings.of_rank(topology.server_rank, topology.dp_index)
-        settings = localize_listener(settings, is_first=topology.server_rank == 0)
-        self._shards = parts = choose_shards(topology.tp_rank, topology.tp_size, settings)
         self.weights = weights or RankWeights(engine, rank, settings.weight_version)
         self.weights.on_update = self._follow_weights
         self.socket_dir = settings.socket_dir
         self._identity = self.weights.report.identity
-        self._fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
+        self._fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint())
         if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
             report_off(OptionalFeature.GPUDIRECT, why)
             settings = replace(settings, gpudirect=False)
-        layout = parts.layout(self._layout)
+        layout = self._layout
         self._staging = None
         self._resharded: RankCache | None = None
         create_agent: Callable[..., TransferAgent] = TransferAgent
@@ -180,7 +172,6 @@ class WorkerSide:
         self.agent = create_agent(
             settings,
             info,
-            parts,
             self._cache.format.group_layers,
             local_rank=self.local_rank,
             wants_store=not store_obstacle and settings.store_dir is None,
@@ -263,14 +254,8 @@ class WorkerSide:
         """Start a step's loads and store operations. ``is_idle`` means that the step computes no tokens."""
         self._enter_step(is_idle=is_idle)
         self.agent.begin(plan)
-        if plan.asked:
-            self.agent.query_split_points(plan.asked)
         if plan.loads:
             self.agent.load(plan.loads)
-            # If this KV cache cannot be awaited layer by layer, a step that computes the end of a prompt must wait here until the
-            # whole prefix has arrived.
-            if not self._cache.format.is_layerwise:
-                self.agent.wait_for_layers(inf)
         if self._store is not None:
             self._store.begin(plan.stored, self._staging.step_start if self._staging is not None else None)
         if self._overlaps_steps and not is_idle:
@@ -284,11 +269,6 @@ class WorkerSide:
         self._enter_step(is_idle=is_idle)
         if self._overlaps_steps and not is_idle:
             self.agent.note_step()
-
-    def wait_for_layer(self, name: str) -> None:
-        """If this step computes the end of a prompt whose prefix is still arriving, block until this layer's KV is there."""
-        if self.agent.split is not None and name in self._layers:
-            self.agent.wait_for_layers(self._layers[name] + 1)
 
     def layer_written(self, name: str) -> None:
         """Report that a layer has been computed, so that its KV can be sent. Layers without their own KV are ignored."""
@@ -337,7 +317,7 @@ class WorkerSide:
         staging = self._staging
         stored = store.take_report() if store else _NO_STORE_REPORT
         released = staging.take_released() if staging else ()
-        news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
+        news = stored, self.weights.take_reports(), self.take_status(), released
         held = tuple(self._held)
         self._held = []
         changes = self.weights.changes.take()
@@ -361,7 +341,7 @@ class WorkerSide:
         """Return the rank's staging pool and its agent's constructor, which has a second pool if other TP sizes need one."""
         cache = self._cache
         memory = cache.find_memory()
-        create_packer = None if self._shards.is_cut else partial(Packer, cache.model, self.rank, memory)
+        create_packer = partial(Packer, cache.model, self.rank, memory)
         resharded = cache.find_resharded()
         divided = divide_staging(settings, layout, resharded.format.layout) if resharded else None
         if resharded is None or divided is None:
@@ -372,7 +352,7 @@ class WorkerSide:
         secondary = DeviceCache(
             device, memory, resharded.format.layout, divided[1], create_packer, is_packed=True, primary=primary
         )
-        fingerprint = resharded.build_fingerprint(self._get_base_fingerprint(), self._shards)
+        fingerprint = resharded.build_fingerprint(self._get_base_fingerprint())
         return primary, partial(ReshardingAgent, secondary, fingerprint)
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
@@ -429,11 +409,11 @@ class WorkerSide:
         if identity == self._identity:
             return
         self._identity = identity
-        fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
+        fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint())
         if fingerprint != self._fingerprint:
             self._fingerprint = fingerprint
             if self._resharded is not None and isinstance(self.agent, ReshardingAgent):
-                resharded = self._resharded.build_fingerprint(self._get_base_fingerprint(), self._shards)
+                resharded = self._resharded.build_fingerprint(self._get_base_fingerprint())
                 self.agent.change_secondary_fingerprint(resharded)
             self.agent.change_fingerprint(self._fingerprint)
         if self._store is not None:

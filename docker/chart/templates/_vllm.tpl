@@ -16,7 +16,7 @@ pool's merged values), nodes and isLeader, and returns:
 {{- define "kvferry.engine.vllm" -}}
 {{- $values := .root.Values -}}
 {{- $engine := .engine -}}
-{{- $known := list "attach_seconds" "device_path" "gpudirect" "keep_seconds" "listen" "load_seconds" "max_tp_size" "most_ranks" -}}
+{{- $known := list "attach_seconds" "device_path" "gpudirect" "keep_seconds" "load_seconds" -}}
 {{- $known = concat $known (list "handoff_connector" "mtls_dir" "reshard" "socket_dir" "staging_bytes" "store_dir" "weight_version") -}}
 {{- include "kvferry.checkConnector" (list "vLLM" $engine.connector $known) -}}
 {{- $settings := mergeOverwrite (dict "socket_dir" "/run/kvferry") $engine.connector -}}

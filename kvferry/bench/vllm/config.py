@@ -28,7 +28,6 @@ class VllmSetup(Enum):
     MOONCAKE = "mooncake"
     KVFERRY = "kvferry"
     KVFERRY_NIXL = "kvferry-nixl"
-    KVFERRY_SPLIT = "kvferry-split"
     KVFERRY_CONTROL = "kvferry-control"
 
 
@@ -56,8 +55,7 @@ class BenchVllmConfig(ParallelConfig):
         "Setups to compare. single: one aggregated instance. nixl, mooncake, kvferry: disaggregated serving with that "
         "connector. nixl-quiet: NIXL without its progress thread. nixl-tuned: also with the other settings of `bench transfer`. "
         "kvferry-nixl: kvferry on its NIXL device path, with the UCX settings of nixl-tuned. "
-        "kvferry-split: kvferry with split prefill, which is off in all other setups. kvferry-control: a second copy of kvferry, "
-        "which shows the noise.",
+        "kvferry-control: a second copy of kvferry, which shows the noise.",
         some_of(*VllmSetup),
         group="comparison",
         metavar="SETUP",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
 from kvferry.common.options import environment_of_children
-from kvferry.config import SharePrompts, UpConfig
+from kvferry.config import UpConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port
 from kvferry.launch.gpus import place_on_gpus
@@ -83,7 +83,6 @@ _DESCRIPTIONS = {
     VllmSetup.KVFERRY: "KvferryConnector",
     VllmSetup.KVFERRY_NIXL: "KvferryConnector on its NIXL device path, over shared memory",
     VllmSetup.KVFERRY_CONTROL: "KvferryConnector again; its difference from kvferry is noise",
-    VllmSetup.KVFERRY_SPLIT: "KvferryConnector with split prefill (two engines compute one prompt; not a connector comparison)",
 }
 
 
@@ -103,10 +102,7 @@ def require_packages(config: BenchVllmConfig) -> None:
 def build_processes(
     setup: VllmSetup, config: BenchVllmConfig, run_dir: Path, model_dir: Path, port: int, gpus: Sequence[str] = ()
 ) -> list[ProcessSpec]:
-    """Return the processes of a setup that serves the OpenAI API on ``port``, and runs on ``gpus`` if there are any.
-
-    Only kvferry-split splits prefills. In any other row, the second engine's compute would be credited to the connector.
-    """
+    """Return the processes of a setup that serves the OpenAI API on ``port``, and runs on ``gpus`` if there are any."""
     if setup is VllmSetup.SINGLE:
         specs = [vllm_server(config, "single", model_dir, port, None)]
     elif setup in _STOCK_CONNECTORS:
@@ -115,11 +111,8 @@ def build_processes(
         specs = vllm_processes(config, run_dir, model_dir, port, settings={"device_path": "nixl"}, variables=_TUNED_UCX)
     else:
         specs = vllm_processes(config, run_dir, model_dir, port)
-    mode = SharePrompts.IDLE if setup is VllmSetup.KVFERRY_SPLIT else SharePrompts.NEVER
 
     def list_extra_arguments(name: str) -> list[str]:
-        if name == "router":
-            return [f"--share-prompts={mode.value}"]
         if name == "single":
             return [*list_parallel_flags(config, Role.DECODE), *shlex.split(config.vllm_args)]
         return shlex.split(config.vllm_args) if name.endswith("-vllm") else []

@@ -15,11 +15,13 @@ from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
+from kvferry.node import describe_unreachable_peers
 from kvferry.workers.session.embedded import locate_scratch
 
 __all__ = ["descriptor_passing", "directory", "http_port", "ipv6", "loopback_tcp", "open_files"]
 
 _TIMEOUT_SECONDS = 5.0
+_MAX_NAMED_SIDECARS = 3
 _MIN_OPEN_FILES = 4096
 """Enough file descriptors for a few hundred peers with several connections each."""
 
@@ -96,7 +98,7 @@ def ipv6() -> Row:
 def directory(target: str) -> Row:
     """Check that the cluster directory at ``target`` responds, and that a Redis allows all that kvferry does there.
 
-    Credentials are redacted from the result.
+    The result also names sidecars that cannot reach a peer's data port. Credentials are redacted from it.
     """
     try:
         return asyncio.run(_check_directory(target))
@@ -120,6 +122,9 @@ async def _check_directory(target: str) -> Row:
         nodes = await client.nodes()
     finally:
         await client.close()
+    if closed := sorted(describe_unreachable_peers(node) for node in nodes if node.unreachable_peers):
+        findings += closed[:_MAX_NAMED_SIDECARS]
+        hint = f"{hint} Open the data ports to all sidecars, or correct their --data-advertise.".strip()
     why = "; ".join([f"{redact(target)} is reachable and lists {format_count(len(nodes), 'node')}", *findings])
     return Row("directory", CheckState.SLOW if findings else CheckState.OK, why, hint, needed=True)
 

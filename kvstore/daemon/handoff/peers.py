@@ -1,6 +1,7 @@
 """Sends the local ranks' requests for KV, and the pools' pulls of cached blocks, to other sidecars.
 
-Each peer gets one persistent control connection, its *channel*. If that cannot be opened, the requests go by gRPC.
+Each peer gets one persistent control connection, its *channel*. While the peer's data port is unreachable, requests fail at
+once, and the sidecar announces the fault.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import copy
 import logging
 import math
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count
@@ -28,9 +29,9 @@ from kvferry.kvstore.daemon.handoff.pulls import MAX_KEYS, SERVES_PULLS, PullAns
 from kvferry.kvstore.daemon.threads import in_setup_thread
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.proto.codec.handoff import encode_pool, submit_released
+from kvferry.proto.codec.handoff import encode_pool
 from kvferry.transfer.exchange.channel import Channel, Watchdog, encode_frames
-from kvferry.transfer.exchange.messages import Action, Answer, Call, Cancel, Ping, Reply, Request
+from kvferry.transfer.exchange.messages import Action, Answer, Call, Cancel, Kind, Ping, Reply, Request
 from kvferry.transfer.exchange.records import seal_record
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_server
@@ -43,9 +44,7 @@ __all__ = ["Peers"]
 log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
-# If a peer accepts no persistent connection for hand-off requests, try again after this long, because it may have been upgraded.
-# Requests go by gRPC meanwhile.
-_RELEASED_SECONDS = 60.0
+_RETRY_SECONDS = 5.0  # The pause between attempts to reach a peer's data port.
 _IDLE_SECONDS = 600.0
 # How long a pull waits for a channel to open. An unreachable data port takes seconds to fail, and a pull does not need it.
 _OPENING_SECONDS = 0.1
@@ -65,13 +64,7 @@ class _Peer:
         self.watchdog: Watchdog | None = None
         # Set if its previous channel has gone silent, until the attempt to reconnect gets a response or fails.
         self.freeze_error: KvferryError | None = None
-        # KV requests fall back to gRPC if no persistent connection to the peer can be opened. This has the function that cancels
-        # each such request.
-        self.relayed: dict[int, Callable[[], None]] = {}
-        self.is_released = False
-        # Setting this event ends the pause between attempts to open the persistent connection to the peer. It is set when a rank
-        # requests a GPU-to-GPU transfer, because the gRPC fallback cannot carry such a request.
-        self.needs_channel = asyncio.Event()
+        self.port_error: KvferryError | None = None  # Set while it responds to gRPC, but not on its data port.
         self.used_at = -math.inf
 
     def fail(self, error: KvferryError) -> None:
@@ -85,10 +78,14 @@ class _Peer:
 class Peers:
     """Sends requests for KV to other sidecars, over one persistent connection (channel) for each.
 
-    Requests are queued, and :meth:`flush` sends them. Event loop only.
+    Requests are queued, and :meth:`flush` sends them. Event loop only. ``on_change`` is called when
+    :meth:`list_unreachable` has changed.
     """
 
-    def __init__(self, channels: Channels, stalls: StallWatch | None = None) -> None:
+    def __init__(
+        self, channels: Channels, stalls: StallWatch | None = None, on_change: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_change = on_change
         self._stalls = stalls or StallWatch()
         self._channels = channels
         self._loop = asyncio.get_running_loop()
@@ -109,11 +106,11 @@ class Peers:
             self._decline(address, request)
             refusal = self._loop.call_soon(reply, Answer(error=error))
             return partial(self._loop.call_soon_threadsafe, refusal.cancel)
-        if peer.is_released:
+        if peer.port_error is not None:
             peer.used_at = self._loop.time()
-            if request.path is not DevicePath.STAGED:
-                peer.needs_channel.set()
-            return submit_released(self.call_rpc, address, request, ticket, reply)
+            self._decline_by_rpc(address, request)
+            refusal = self._loop.call_soon(reply, Answer(error=peer.port_error))
+            return partial(self._loop.call_soon_threadsafe, refusal.cancel)
         number = next(self._numbers)
         peer.calls[number] = request, ticket, reply
         peer.outbox.append(Call(number, request, ticket.grant, encode_pool(ticket)) if ticket else Call(number, request))
@@ -155,6 +152,10 @@ class Peers:
         """Open the connection for hand-off requests to a peer ahead of use, or restart its idle timeout if it is open."""
         self._find_or_connect(address).used_at = self._loop.time()
 
+    def list_unreachable(self) -> tuple[str, ...]:
+        """Return the data addresses of the peers that respond to gRPC, but to which no channel can be opened."""
+        return tuple(self._data_addresses[address] for address, peer in self._peers.items() if peer.port_error)
+
     def flush(self) -> None:
         """Send the queued requests in one write for each peer.
 
@@ -177,9 +178,13 @@ class Peers:
     def _find_or_connect(self, address: str) -> _Peer:
         if (peer := self._peers.get(address)) is None:
             peer = self._peers[address] = _Peer(address, self._abandon)
-            self._tasks.add(task := asyncio.create_task(self._run(peer)))
-            task.add_done_callback(self._tasks.discard)
+            self._spawn(self._run(peer))
         return peer
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def _find_stall(self, address: str) -> KvferryError | None:
         return self._stalls.find_error(address) or self._stalls.find_error(self._data_addresses.get(address, ""))
@@ -196,10 +201,18 @@ class Peers:
         """Let a stalled peer free the KV that ``request`` asks for. This message is small, so it may still arrive."""
         self.call(address, replace(request, action=Action.DECLINE, path=DevicePath.STAGED, pieces=()), None, lambda _: None)
 
+    def _decline_by_rpc(self, address: str, request: Request) -> None:
+        """Deliver a vLLM rank's decline as a router would. The peer would otherwise keep the KV of every failed hand-off."""
+
+        async def decline() -> None:
+            with suppress(KvferryError, ValueError):  # A client may have chosen a name that is not valid Unicode.
+                await self.call_rpc(address, api.DECLINE, request.name, _CONNECT_SECONDS)
+
+        if request.action is Action.DECLINE and request.kind is Kind.VLLM:
+            self._spawn(decline())
+
     def _cancel(self, peer: _Peer, number: int) -> None:
-        if (cancel := peer.relayed.pop(number, None)) is not None:
-            cancel()
-        elif peer.calls.pop(number, None) is not None:
+        if peer.calls.pop(number, None) is not None:
             peer.outbox.append(Cancel(number))
             self._unflushed.add(peer)
             self.flush()
@@ -219,15 +232,10 @@ class Peers:
                 _end_pull(peer, message.id, message)
 
     async def _run(self, peer: _Peer) -> None:
-        """Keep trying to open the hand-off channel to a peer, and use RPCs meanwhile. Stop once the peer is no longer used."""
+        """Keep trying to open the hand-off channel to a peer. Stop once the peer is no longer used."""
         try:
             while not await self._connect(peer):
-                self._use_rpcs(peer)
-                peer.end_attempt()
-                peer.needs_channel.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_RELEASED_SECONDS):
-                        await peer.needs_channel.wait()
+                await asyncio.sleep(_RETRY_SECONDS)
                 if self._loop.time() > peer.used_at + _IDLE_SECONDS:
                     self._lose(peer, "it is idle")
                     return
@@ -241,8 +249,6 @@ class Peers:
         """
         try:
             located = await self.call_rpc(peer.address, api.LOCATE_CHANNEL, Empty(), _CONNECT_SECONDS)
-        except ProtocolError:
-            return False
         except KvferryError:
             self._stalls.suspect(peer.address)
             raise
@@ -258,14 +264,16 @@ class Peers:
             raise
         except (OSError, ValueError, KvferryError) as error:
             self._stalls.suspect(data_address)
-            fields = logs.shown(peer=peer.address, data=data_address, why=error)
-            if not peer.is_released:
+            if peer.port_error is None:
                 # The port may have closed only because the peer has just died. This call then fails, or names its successor.
                 if await self.call_rpc(peer.address, api.LOCATE_CHANNEL, Empty(), _CONNECT_SECONDS) != located:
                     return await self._connect(peer)
-                log.warning("hand-offs are slower because the peer's data port is unreachable from here: %s", fields)
+                self._mark_unreachable(peer, data_address, error)
             return False
-        peer.is_released = False
+        if peer.port_error is not None:
+            log.info("a peer's data port is reachable again: %s", logs.shown(peer=peer.address, data=data_address))
+            peer.port_error = None
+            self._on_change()
         peer.serves_pulls = SERVES_PULLS in located.partition("@")[0]
         lose = partial(self._lose_channel, peer)
         peer.channel = Channel(sock, Answer | PullAnswer | Ping, partial(self._receive, peer), lose, cipher, is_remote=True)
@@ -285,13 +293,22 @@ class Peers:
                 del self._data_addresses[old]
         self._data_addresses[address] = data_address
 
-    def _use_rpcs(self, peer: _Peer) -> None:
-        if not peer.is_released:
-            peer.relayed = {number: submit_released(self.call_rpc, peer.address, *call) for number, call in peer.calls.items()}
-            peer.calls = {}
-            peer.outbox = []
-            peer.is_released = True
-            peer.used_at = self._loop.time()
+    def _mark_unreachable(self, peer: _Peer, data_address: str, cause: Exception) -> None:
+        """Fail the requests that wait for the peer's channel, and have the fault announced."""
+        where = Where(stage=Stage.HANDOFF, peer=f"engine at {peer.address}")
+        hint = "Open that port to this host, or correct the peer's --data-listen and --data-advertise."
+        error = PeerUnavailableError(f"the data port {data_address} is unreachable", where=where, why=str(cause), hint=hint)
+        log.warning("%s", error)
+        peer.port_error = error
+        peer.used_at = self._loop.time()
+        peer.outbox = []
+        calls = peer.calls
+        peer.calls = {}
+        for request, _, reply in calls.values():
+            self._decline_by_rpc(peer.address, request)
+            reply(Answer(error=error))
+        peer.end_attempt()
+        self._on_change()
 
     def _lose_channel(self, peer: _Peer) -> None:
         damage = peer.channel.damage if peer.channel else None
@@ -300,6 +317,8 @@ class Peers:
     def _lose(self, peer: _Peer, cause: KvferryError | str) -> None:
         if self._peers.get(peer.address) is peer:
             del self._peers[peer.address]
+            if peer.port_error is not None:
+                self._on_change()
         if peer.channel is not None:
             peer.channel.close()
         if isinstance(cause, str):

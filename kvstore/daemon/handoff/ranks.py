@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Callable, Sequence
 
-from kvferry.control import OpenRank
 from kvferry.errors import PeerUnavailableError, Stage
 from kvferry.handoff import Ticket
 from kvferry.kvstore.daemon.handoff.peers import Peers
@@ -32,14 +31,13 @@ _MAX_TEXT = 300
 class RankChannel:
     """Serves one engine rank's hand-off messages on ``sock``, until the socket closes or the rank detaches.
 
-    ``info`` describes the rank. ``forward_timings`` passes the results of the rank's trials on to other ranks.
+    ``forward_timings`` passes the results of the rank's trials on to other ranks.
     """
 
     def __init__(
         self,
         sock: socket.socket,
         marks: Marks,
-        info: OpenRank,
         pool: BasePool,
         max_staged: int,
         peers: Peers,
@@ -56,7 +54,7 @@ class RankChannel:
         store = pool.state.generation.store
         self._plane = plane = PoolPlane(pool, peers.call, log)
         ticket = Ticket(NO_GRANT, pool.address, pool.endpoint, store.layout, store.fingerprint)
-        self.exchange = Exchange(pool.address, store.layout, max_staged, info.num_shards, plane, self, ticket, ticker)
+        self.exchange = Exchange(pool.address, store.layout, max_staged, plane, self, ticket, ticker)
         self._channel = channel = Channel(sock, FromRank, self._receive, self.close)
         self.send = channel.send
         self.disconnect = channel.disconnect

@@ -1,7 +1,6 @@
-"""Passes peers' requests for KV to the local engine's ranks, whether they come over a persistent connection or by gRPC.
+"""Passes peers' requests for KV, and routers' calls about hand-offs, to the local engine's ranks.
 
-A rank of the current release tells the sidecar which prompts' KV it has, and the sidecar answers for it. A rank of an earlier
-release is called over gRPC instead, and its own calls are relayed to peers.
+A rank tells the sidecar which prompts' KV it has, and the sidecar answers for it.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import grpc.aio
 
-from kvferry._released import engine_handlers
+from kvferry.common import tracing
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.control import Empty, OpenRank
-from kvferry.errors import ProtocolError, StaleGrantError
+from kvferry.errors import PeerUnavailableError, ProtocolError, StaleGrantError
 from kvferry.handoff import HandoffReport, RankPool, Ticket
 from kvferry.kvstore.daemon.handoff.callers import Callers
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
@@ -31,16 +30,17 @@ from kvferry.kvstore.daemon.links.ahead import LocalRank
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.proto.codec.handoff import Rank, ReleasedService, find_rank, submit_released
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Action, Answer, Reply, Request, Timings
+from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import RequestId, Role
 
 __all__ = ["ConnectorService"]
 
+_CALL_SECONDS = 30.0  # The timeout of a router's call that has none.
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
@@ -79,7 +79,7 @@ class Outcomes:
             return reply
         key = (
             rank,
-            request.part or request.reader,
+            request.reader,
             ticket and ticket.target.incarnation + ticket.target.node,
             request.number,
             request.first_block,
@@ -148,12 +148,29 @@ class _Rank:
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         reply = self.outcomes.track(self.info.local_rank, request, ticket, reply)
-        if self.channel is not None and self.channel.is_open:
-            return self.channel.submit(request, ticket, reply)
-        return submit_released(self.call, "", request, ticket, reply)
+        assert self.channel is not None  # noqa: S101 - only a rank that has opened its channel gets requests
+        return self.channel.submit(request, ticket, reply)
 
-    async def call(self, _: str, method: rpc.Rpc[Any, Any], request: object, seconds: float) -> Any:
-        return await rpc.call(self.rpcs, method, request, seconds, f"engine rank {self.info.rank} of {self.node.address}")
+    async def ask(self, request: Request) -> None:
+        """Wait for the response to a request without KV, or raise its error. Cancellation cancels the request."""
+        loop = asyncio.get_running_loop()
+        answers: asyncio.Queue[Answer] = asyncio.Queue()
+
+        def reply(answer: Answer) -> None:
+            loop.call_soon_threadsafe(answers.put_nowait, answer)
+
+        cancel = self.submit(request, None, reply)
+        try:
+            answer = await answers.get()
+        except asyncio.CancelledError:
+            cancel()
+            raise
+        if (error := answer.error) is not None:  # Others share the error, and a traceback would keep the block tables alive.
+            raise type(error)(error.what, where=error.where, why=error.why, hint=error.hint, field=error.field)
+
+    async def get_load(self) -> WorkerLoad:
+        peer = f"engine rank {self.info.rank} of {self.node.address}"
+        return await rpc.call(self.rpcs, api.GET_LOAD, Empty(), _LOAD_SECONDS, peer)
 
     async def close(self) -> None:
         if self.channel is not None:
@@ -171,6 +188,7 @@ class ConnectorService:
         role: If set, it overrides the prefill or decode role that the ranks report.
         stalls: Tells which peers KV cannot come from.
         serve_pull: Serves the other sidecars' pulls of cached blocks, which share the hand-offs' connections.
+        on_change: Called when a peer's data port becomes unreachable, or no longer is.
     """
 
     def __init__(
@@ -181,9 +199,11 @@ class ConnectorService:
         role: Role | None = None,
         stalls: StallWatch | None = None,
         serve_pull: ServePull | None = None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self._role = role
-        self._peers = Peers(peers, stalls)
+        self._peers = Peers(peers, stalls, on_change)
+        self.list_unreachable = self._peers.list_unreachable
         self.send_pull = self._peers.pull
         self._data_port = data_port
         self._callers = Callers(name, self._submit, serve_pull)
@@ -194,15 +214,12 @@ class ConnectorService:
 
     def inbound_handlers(self) -> rpc.Handlers:
         """Return the handlers for peers and routers."""
-        released = ReleasedService(lambda: [Rank(rank.info, rank.submit) for rank in self._list_attached()])
-        return [*released.list_handlers(), (api.GET_HANDOFF, self._outcomes.get_handoff), (api.LOCATE_POOLS, self._locate)]
-
-    def outbound_handlers(self) -> rpc.Handlers:
-        """Return the handlers for the local engine.
-
-        They connect to any address that the caller names, so serve them only on private sockets.
-        """
-        return engine_handlers.list_relays(self._peers)
+        return [
+            (api.DECLINE, self._decline),
+            (api.AWAIT_START, self._await_start),
+            (api.GET_HANDOFF, self._outcomes.get_handoff),
+            (api.LOCATE_POOLS, self._locate),
+        ]
 
     async def register(self, rank: OpenRank, node: BasePool, socket: Path) -> None:
         """Record that an engine rank is about to attach to the pool ``node``, and will serve RPCs on the Unix ``socket``."""
@@ -220,7 +237,7 @@ class ConnectorService:
         if rank is None:
             raise ProtocolError("the worker has not called OpenRank, or already has a channel")
         forward = partial(self._forward_timings, rank)
-        rank.channel = RankChannel(sock, marks, rank.info, node, max_staged, self._peers, self._log, self._ticker, forward)
+        rank.channel = RankChannel(sock, marks, node, max_staged, self._peers, self._log, self._ticker, forward)
 
     def list_ranks(self) -> list[LocalRank]:
         """Return the address, KV layout and transfer engines of each engine rank that is attached to this sidecar."""
@@ -236,11 +253,8 @@ class ConnectorService:
         return ranks
 
     async def locate_pools(self, address: str) -> Sequence[RankPool]:
-        """Return the pools of the ranks attached to the sidecar at HOST:PORT, or none if that sidecar runs an earlier release."""
-        try:
-            _, pools = await self._peers.call_rpc(address, api.LOCATE_POOLS, Empty(), _LOCATE_SECONDS)
-        except ProtocolError:
-            return ()
+        """Return the pools of the ranks attached to the sidecar at HOST:PORT."""
+        _, pools = await self._peers.call_rpc(address, api.LOCATE_POOLS, Empty(), _LOCATE_SECONDS)
         return tuple(pools)
 
     def keep_channel(self, address: str) -> None:
@@ -249,7 +263,7 @@ class ConnectorService:
 
     async def count_requests(self) -> int:
         """Return the engine's number of unfinished requests. An attached rank that does not respond counts as busy."""
-        calls = (rank.call("", api.GET_LOAD, Empty(), _LOAD_SECONDS) for rank in self._list_attached())
+        calls = (rank.get_load() for rank in self._list_attached())
         loads = await asyncio.gather(*calls, return_exceptions=True)
         return max((1 if isinstance(load, BaseException) else load.running + load.waiting for load in loads), default=0)
 
@@ -257,9 +271,40 @@ class ConnectorService:
         await asyncio.gather(*(rank.close() for rank in self._ranks.values()), self._callers.close(), self._peers.close())
 
     def _submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
+        return self._find_rank(request).submit(request, ticket, reply)
+
+    def _find_rank(self, request: Request) -> _Rank:
+        """Return the rank that a request names. Raises PeerUnavailableError if it is not attached."""
         ranks = self._ranks.values()
         likely = self._ranks.get(request.rank)
-        return find_rank((likely, *ranks) if likely else ranks, request, _is_attached).submit(request, ticket, reply)
+        for rank in (likely, *ranks) if likely else ranks:
+            if _is_named(rank.info, request) and rank.takes_offers:
+                return rank
+        if request.local_rank is not None:
+            raise PeerUnavailableError(f"no cache is registered as local rank {request.local_rank}", where=WHERE)
+        hint = "Check that the prefill engine is running."
+        raise PeerUnavailableError("no attached engine rank has the requested KV heads", where=WHERE, hint=hint)
+
+    async def _decline(self, name: RequestId, _: rpc.Call) -> Empty:
+        for rank in self._ranks.values():
+            if rank.takes_offers:
+                rank.submit(Request(name, Action.DECLINE), None, lambda _: None)
+        return Empty()
+
+    async def _await_start(self, name: RequestId, call: rpc.Call) -> Empty:
+        """Wait for the first response of a data-parallel engine, which is the one that computes the prompt."""
+        seconds = rpc.get_timeout(call, _CALL_SECONDS)
+        request = Request(name, Action.AWAIT_START, early=True, seconds=seconds, trace=tracing.get_headers() or None)
+        ranks = [rank for rank in self._ranks.values() if rank.info.rank == 0 and rank.takes_offers]
+        calls = [asyncio.ensure_future(rank.ask(request)) for rank in ranks or [self._find_rank(request)]]
+        try:
+            done, _ = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for each in calls:
+                each.cancel()
+            await asyncio.gather(*calls, return_exceptions=True)
+        return Empty()
 
     async def _locate(self, _: Empty, __: rpc.Call) -> tuple[str, Sequence[RankPool]]:
         self._data_port.services[self._callers.target] = self._callers.serve
@@ -273,6 +318,12 @@ class ConnectorService:
 
     def _list_attached(self) -> list[_Rank]:
         return list(filter(_is_attached, self._ranks.values()))
+
+
+def _is_named(rank: OpenRank, request: Request) -> bool:
+    if request.local_rank is not None:
+        return rank.local_rank == request.local_rank
+    return rank.dp_rank == request.dp_rank and rank.rank == request.rank
 
 
 def _is_attached(rank: _Rank) -> bool:

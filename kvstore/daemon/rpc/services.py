@@ -11,7 +11,6 @@ from random import Random
 
 from msgspec import structs
 
-from kvferry._released import engine_handlers
 from kvferry.common.waiting import shield
 from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, RevokeGrant
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
@@ -75,7 +74,6 @@ class PoolServices:
             (api.RELEASE, make_immediate(self._release)),
             (api.AWAIT_GRANT, lambda request, _: node.incoming.await_grant(request.grant, request.epoch)),
             (api.PUSH, self._push),
-            *engine_handlers.list_transfer_handlers(node),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
 

@@ -278,7 +278,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             return Obstacle.PREFILL_FINISHED
         flight = self._feedback.flight
         usage = self._monitors[self._decode].cache.usage
-        return None if flight and self._backend.overlap.reserve(flight, plan, usage) else Obstacle.DECODE_FULL
+        return None if flight and self._backend.overlap.reserve(flight, usage) else Obstacle.DECODE_FULL
 
     async def _send_prefill(self, requested: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""

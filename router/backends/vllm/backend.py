@@ -11,7 +11,7 @@ from typing import Any
 from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.formats import strip_placement
 from kvferry.common.protocol.trails import Feature
-from kvferry.config import Placement, RouterConfig, SharePrompts
+from kvferry.config import Placement, RouterConfig
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
@@ -60,7 +60,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         self._acquire = cluster.acquire
         self._report_stall = cluster.report_stall
         super().__init__(cluster, config, session)
-        self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
+        self.overlap = Overlap()
         self.ignores_reserved_fields = config.ignore_reserved_fields
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
         # Maps the ID of each moved response to the name of its new instance.

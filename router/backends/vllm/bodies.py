@@ -51,8 +51,6 @@ _PREFILL_PARAMS = {
     "remote_host": None,
     "remote_port": None,
 }
-# Parameters that both instances receive under concurrent dispatch.
-_COMMON = ("transfer_id", "may_share")
 RESPONSE_FIELDS = frozenset(
     {"stream_options", "echo", "include", "enable_response_messages", "output_mode"}
     | {"return_token_ids", "return_token_offsets", "return_prompt_text"}
@@ -138,7 +136,7 @@ def may_use_server_state(body: Mapping[str, Any]) -> bool:
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> Outgoing:
     """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
-    common = {name: early[name] for name in _COMMON if name in early} if early else {}
+    common = {"transfer_id": early["transfer_id"]} if early else {}
     return splice({**limit_to_one_token(body), "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
 
 

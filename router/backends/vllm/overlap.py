@@ -19,8 +19,6 @@ from kvferry.router.scheduling.history import MIN_FULL_HIT_RATIO
 
 __all__ = ["DispatchPlan", "Overlap", "is_at"]
 
-# Shorter prefills are not split, because the decode instance would mostly busy-wait.
-_MIN_SPLIT_SECONDS = 0.2
 # A longer prefill is overlapped only for its last seconds, or for this multiple of its predicted transfer time if that is more.
 _MIN_OVERLAP_SECONDS = 10.0
 _TRANSFER_MARGIN = 1.5
@@ -35,7 +33,7 @@ _CONFIRMATIONS_AFTER_CHANGE = 3
 _CONFIRMATIONS_AFTER_RETURN = 100
 _MAX_EARLIER_PLACES = 16
 _ADDRESSES = ("remote_host", "remote_port", "remote_other_ranks")
-_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size", "shares_prompts")
+_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size")
 _OPTIONAL_PLACE = ("remote_sharding", "remote_resharding", "remote_dp_rank", CHECKS_PROCESSOR)
 
 
@@ -122,8 +120,7 @@ class _Instance:
 class Overlap:
     """Learns from prefill responses. It ignores connectors other than kvferry's, which cannot wait for unfinished KV."""
 
-    def __init__(self, *, splits_prefill: bool = False) -> None:
-        self._splits_prefill = splits_prefill
+    def __init__(self) -> None:
         self._instances: dict[str, _Instance] = {}
         self._reserved: dict[str, dict[Flight, float]] = {}  # Tokens, by decode instance.
 
@@ -167,21 +164,16 @@ class Overlap:
         An idle engine starts at once. Not waiting for its report lets both instances tokenize at the same time.
         """
         prefill = flight.pair.prefill.name
-        seconds = flight.prediction.plan.compute
         params = self._predict(prefill, transfer_id, route)
         if isinstance(params, Obstacle):
             return params
-        is_alone = flight.prefill.load == flight.decode.load == 1
-        can_split = self._splits_prefill and params["shares_prompts"] and "remote_dp_rank" not in params
-        if can_split and is_alone and seconds >= _MIN_SPLIT_SECONDS:
-            return DispatchPlan({**params, "may_share": True})
         num_requests = route.num_requests or flight.prefill.load + flight.prefill.backlog.decodes.num_foreign
         is_busy = num_requests > 1
         if is_busy and now < self._instances[prefill].lacks_start_until:
             return Obstacle.NO_START_REPORT
         return DispatchPlan(params, awaits_start=is_busy, delay=_choose_delay(flight))
 
-    def reserve(self, flight: Flight, plan: DispatchPlan, usage: float) -> bool:
+    def reserve(self, flight: Flight, usage: float) -> bool:
         """Return whether the decode request may be sent now. If so, its tokens count until :meth:`release`.
 
         ``usage`` is the fraction of the decode instance's KV cache in use, as last seen. It includes other routers' requests.
@@ -193,8 +185,7 @@ class Overlap:
             has_room = not others
         else:
             has_room = sum(others.values()) + flight.num_tokens <= _MAX_RESERVED_FRACTION * (1 - usage) * capacity
-        # A split prefill needs no room: its prefill instance relies on it, and both are idle.
-        if not (has_room or plan.params["may_share"]):
+        if not has_room:
             return False
         self._reserved.setdefault(decode, others)[flight] = flight.num_tokens
         return True
@@ -219,7 +210,7 @@ class Overlap:
             return Obstacle.NEW_ENGINE
         if connector.num_unconfirmed:
             return Obstacle.ADDRESS_CHANGED
-        transfer = {"do_remote_prefill": True, "do_remote_decode": False, "may_share": False}
+        transfer = {"do_remote_prefill": True, "do_remote_decode": False}
         names = {"transfer_id": transfer_id, "remote_request_id": transfer_id}
         # Without this placeholder vLLM reports every transferred token as cached.
         return {**connector.place, **transfer, **names, "remote_prefill_cached_tokens": 0}

@@ -103,7 +103,7 @@ class Engine:
         rank = layout.tp_rank
         size = layout.tp_size
         share = Share(layout, size)
-        opening = OpenRank("vllm", rank, rank, size, num_shards=1, wants_store=True, num_store_ranks=size)
+        opening = OpenRank("vllm", rank, rank, size, wants_store=True, num_store_ranks=size)
         pools = asyncio.run_coroutine_threadsafe(request_pool(socket_dir, api.OPEN_RANK, opening), loop).result()
         shards = tuple(ShardFormat(each, _build_fingerprint(each)) for each in share.list_layouts() if size > 1)
         context = layout.blocks * layout.block_tokens

@@ -28,7 +28,7 @@ from tests.benchmarks.runner import BENCHMARKS
         ("reuse", "--tokens=128, 2K", "tokens", (128, 2048)),
         ("vllm", "--vary=50%", "vary", 0.5),
         ("vllm", "--warm-cache", "known", True),
-        ("vllm", "--against=Kvferry_Split", "against", (VllmSetup.KVFERRY_SPLIT,)),
+        ("vllm", "--against=Kvferry_Control", "against", (VllmSetup.KVFERRY_CONTROL,)),
     ],
 )
 def test_benchmark_options_accept_unit_suffixes_mixed_case_and_comma_separated_lists(name, flag, field, value):

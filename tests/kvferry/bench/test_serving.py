@@ -54,27 +54,12 @@ async def test_warm_up_retries_a_failed_request_and_its_error_names_the_deployme
     assert not answers
 
 
-@pytest.mark.parametrize(
-    ("setup", "mode"),
-    [
-        ("nixl", "never"),
-        ("nixl-quiet", "never"),
-        ("nixl-tuned", "never"),
-        ("kvferry-control", "never"),
-        ("mooncake", "never"),
-        ("kvferry", "never"),
-        ("kvferry-nixl", "never"),
-        ("kvferry-split", "idle"),
-    ],
-)
-def test_compared_deployments_have_identical_engines_and_only_one_uses_split_prefill(setup, mode, tmp_path, monkeypatch):
+@pytest.mark.parametrize("setup", ["nixl", "nixl-quiet", "nixl-tuned", "kvferry-control", "mooncake", "kvferry", "kvferry-nixl"])
+def test_compared_deployments_have_identical_engines(setup, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     specs = build_processes(VllmSetup(setup), BenchVllmConfig(prefill=2), tmp_path, tmp_path, 8000)
     (arguments,) = [spec.arguments[1:] for spec in specs if spec.name == "router"]
-    # The variable stands in for a different default, which the explicit flag must override.
-    other_default = {"KVFERRY_SHARE_PROMPTS": "never" if mode == "idle" else "idle"}
-    router = parse(RouterConfig, arguments, other_default, prog="router")
-    assert router.share_prompts.value == mode
+    router = parse(RouterConfig, arguments, {}, prog="router")
     sidecars = [parse(DaemonConfig, spec.arguments[1:], {}, prog="daemon") for spec in specs if spec.name.endswith("-daemon")]
     prefill = router.prefill + tuple(each.engine_url for each in sidecars if each.role.prefills)
     decode = router.decode + tuple(each.engine_url for each in sidecars if each.role.decodes)
@@ -95,12 +80,11 @@ def test_kvferry_over_nixl_gets_the_ucx_settings_of_tuned_nixl_and_is_compared_w
     assert compare_setups(rounds)[0].ttft_ratio.median == 0.75
 
 
-def test_benchmark_report_states_omp_num_threads_and_which_deployment_uses_split_prefill(capsys, monkeypatch):
+def test_benchmark_report_states_omp_num_threads(capsys, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     rounds = {setup: [Round(2, 2, 1, 1, 1, 1, 1)] for setup in VllmSetup}
     command._print_results(BenchVllmConfig(), rounds)
     lines = capsys.readouterr().out.splitlines()
-    assert [line.partition(":")[0] for line in lines if "split prefill" in line] == ["kvferry-split"]
     assert "OMP_NUM_THREADS=3" in lines[-1]
     command._print_results(BenchVllmConfig(json=True), rounds)
     result = json.loads(capsys.readouterr().out)

@@ -42,7 +42,7 @@ def test_help_lists_every_command(arguments, status, capsys):
         ("drain --help", ["usage: kvferry drain NODE... [options]", "arguments: NODE Node name", "main options: --router URL"]),
         ("help demo", ["--engine {reference,vllm,sglang}", "(default: reference)"]),
         ("worker -h", ["usage: kvferry worker --role {prefill,decode,both} --socket-dir DIR", "(required)"]),
-        ("router --help-all", ["--split-prefill", "--share-prompts {idle,never}", "env: KVFERRY_PREFILL_URLS"]),
+        ("router --help-all", ["--stall-timeout DURATION", "env: KVFERRY_PREFILL_URLS"]),
     ],
 )
 def test_command_help_shows_groups_metavars_choices_and_defaults(arguments, fragments, capsys):

@@ -8,7 +8,7 @@ import pytest
 from kvferry import cli
 from kvferry.common.option_file import COMMANDS
 from kvferry.common.options import parse
-from kvferry.config import DaemonConfig, DrainConfig, RouterConfig, SharePrompts, WorkerConfig
+from kvferry.config import DaemonConfig, DrainConfig, RouterConfig, WorkerConfig
 from kvferry.errors import ConfigError
 
 CONFIGS = {"router": RouterConfig, "daemon": DaemonConfig, "drain": DrainConfig, "worker": WorkerConfig}
@@ -44,9 +44,9 @@ def test_flags_override_variables_which_override_the_file(load):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_config_file_accepts_option_names_in_any_case_with_dashes_or_underscores(load, encoding):
-    text = '[Router]\r\nSPLIT_PREFILL = "Idle"\r\n--prefill = ["a:1", "b:2"]\r\ndie_with_parent = true\r\nstop-seconds = 1.5'
+    text = '[Router]\r\nSTALL_TIMEOUT = "7s"\r\n--prefill = ["a:1", "b:2"]\r\ndie_with_parent = true\r\nstop-seconds = 1.5'
     config = load("router", text.encode(encoding))
-    assert (config.share_prompts, config.die_with_parent, config.stop_seconds) == (SharePrompts.IDLE, True, 1.5)
+    assert (config.stall_timeout, config.die_with_parent, config.stop_seconds) == (7, True, 1.5)
     assert config.prefill == ("http://a:1", "http://b:2")
 
 

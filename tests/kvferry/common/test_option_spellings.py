@@ -9,7 +9,7 @@ import pytest
 
 from kvferry import config
 from kvferry.common.options import parse, to_arguments
-from kvferry.config import Bandwidth, Engine, PathPolicy, Quota, SharePrompts
+from kvferry.config import Bandwidth, Engine, PathPolicy, Quota
 from kvferry.errors import ConfigError
 from kvferry.types import Eviction
 from kvferry.types import Path as DataPath
@@ -133,10 +133,13 @@ def test_router_with_explicit_vllm_urls_accepts_a_kvferry_directory_variable_mea
     assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
 
 
-def test_split_prefill_is_an_alias_of_share_prompts():
-    expected = config.RouterConfig(share_prompts=SharePrompts.IDLE)
-    assert read("router --split-prefill idle") == read("router --share-prompts idle") == expected
-    assert read("router", KVFERRY_SPLIT_PREFILL="idle") == read("router", KVFERRY_SHARE_PROMPTS="idle") == expected
+@pytest.mark.parametrize("name", ["split-prefill", "share-prompts"])
+def test_error_names_a_removed_flag_or_variable(name):
+    variable = f"KVFERRY_{name.upper().replace('-', '_')}"
+    with pytest.raises(ConfigError, match=f"--{name} has been removed"):
+        read(f"router --{name} idle")
+    with pytest.raises(ConfigError, match=f"{variable} has been removed"):
+        read("router", **{variable: "idle"})
 
 
 @pytest.mark.parametrize(

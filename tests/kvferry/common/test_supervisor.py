@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("su
 
 # These look like background loops, but end with one request, connection or operation, or their caller handles their errors.
 OWNED = {
-    "_released.rpc_link:_Port._start.abort",
     "kvstore.arena:_touch_backed",
     "kvstore.daemon.blocks.growth:Growth.complete",
     "kvstore.daemon.handoff.peers:Peers._run",
@@ -52,7 +51,6 @@ OWNED = {
     "workers.resume.server_sockets:_forward",
     "workers.attachment:keep_attached",
     "workers.sglang.handoff.decode:DecodeManager._recompute",
-    "workers.vllm.handoff.agent:TransferAgent.wait_for_layers",
     "workers.vllm.server.shutdown:_hold",
     "workers.vllm.server.shutdown:_leave",
     "workers.vllm.store.index:Indexes._flush",

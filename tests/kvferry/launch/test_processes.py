@@ -77,4 +77,3 @@ def test_vllm_instances_get_a_kv_store_only_if_store_bytes_is_set(monkeypatch: p
     sidecars = [parse(DaemonConfig, specs[f"{name}-daemon"][1:], {}, prog="p") for name in ("prefill-1", "decode-0")]
     assert [(sidecar.store_bytes, sidecar.disk_dir) for sidecar in sidecars] == [(1 << 30, Path("/d/store-1")), (0, None)]
     assert specs["prefill-1-vllm"][-3:] == ("--tensor-parallel-size=2", "-a", "b c")
-    assert "max_tp_size" not in specs["decode-0-vllm"][-3]

@@ -11,12 +11,10 @@ import grpc
 import pytest
 
 from kvferry import security
-from kvferry._released.vllm.endpoint import ConnectorEndpoint
-from kvferry.control import Empty, OpenRank
+from kvferry.control import Empty
 from kvferry.errors import PeerUnavailableError, PermissionDeniedError
 from kvferry.proto.codec import access, api, rpc
 from kvferry.security import Credentials
-from kvferry.workers.vllm.settings import settings_of
 from tests.support.certificates import Pki, mount_secret
 
 ROOT = Path(__file__).parents[3]
@@ -100,23 +98,6 @@ async def test_unix_socket_needs_no_certificate(pki, tmp_path):
         grpc.aio.insecure_channel(target) as channel,
     ):
         assert await rpc.call(channel, ECHO, "", SECONDS, "peer") == ""
-
-
-async def test_connector_listener_requires_a_certificate(pki):
-    async def count_tokens(request, call):
-        return 7
-
-    settings = settings_of({"listen": "localhost:0", "mtls_dir": str(pki / "sidecar")})
-    endpoint = ConnectorEndpoint(settings, OpenRank("vllm", 0, 0, 1, 1, False), [[(api.AWAIT_PROMPT, count_tokens)]])
-    await endpoint.start()
-    try:
-        assert await endpoint.call(endpoint.address, api.AWAIT_PROMPT, "r", SECONDS, is_relayed=False) == 7
-        for name in ("plaintext", "missing", "expired", "foreign", "admin"):
-            async with pki.open_channel(name, endpoint.address, "sidecar") as channel:
-                with pytest.raises(PermissionDeniedError if name == "admin" else PeerUnavailableError):
-                    await rpc.call(channel, api.AWAIT_PROMPT, "r", SECONDS, "peer")
-    finally:
-        await endpoint.close()
 
 
 async def test_certificate_rotation_applies_to_new_calls_and_lets_a_running_stream_finish(pki, tmp_path):

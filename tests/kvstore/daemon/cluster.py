@@ -9,7 +9,6 @@ from unittest import mock
 
 import numpy as np
 
-from kvferry._released.vllm.shards import assign_shards
 from kvferry.config import DaemonConfig
 from kvferry.keys import block_keys
 from kvferry.kvstore.daemon.links import ahead
@@ -40,17 +39,16 @@ class Cluster:
         options = {"directory": self.target, "pool_bytes": POOL_BYTES, **options}
         return await self.stack.enter_async_context(serve(DaemonConfig(node=name, socket_dir=self.folder / name, **options)))
 
-    async def engine(self, name, tp_size, max_tp_size=0, layout=None, **settings):
+    async def engine(self, name, tp_size, layout=None, **settings):
         """Return the agent and KV cache of each rank."""
         layout = layout or replace(LAYOUT, heads=4, blocks=9)
         settings = Settings(self.folder / name, **settings)
 
         async def start(rank):
             whole = replace(layout, heads=layout.heads // tp_size, order=ORDER, tp_rank=rank, tp_size=tp_size)
-            shards = assign_shards(rank, tp_size, max_tp_size)
-            info = replace(worker_info(layout=shards.layout(whole), context=8), target="")
+            info = replace(worker_info(layout=whole, context=8), target="")
             local_rank = 0 if settings.has_daemon_per_rank else rank
-            agent = TransferAgent(settings.of_rank(rank), info, shards, local_rank=local_rank, wants_store=True)
+            agent = TransferAgent(settings.of_rank(rank), info, local_rank=local_rank, wants_store=True)
             self.stack.push_async_callback(asyncio.to_thread, agent.close)
             await asyncio.to_thread(agent.start)
             agent.connection.use(session := agent.connection.select_session())

@@ -26,7 +26,7 @@ REASON = "the sidecar d refused its engine: the block pool cannot hold the engin
 
 @contextlib.asynccontextmanager
 async def attach(folder, *, kind="vllm", rank=0, tp_size=1, num_blocks=4):
-    pools = await request_pool(folder / "d", api.OPEN_RANK, OpenRank(kind, rank, rank, tp_size, 1, wants_store=False))
+    pools = await request_pool(folder / "d", api.OPEN_RANK, OpenRank(kind, rank, rank, tp_size, wants_store=False))
     info = replace(worker_info(layout=replace(LAYOUT, blocks=num_blocks)), target="")
     async with Worker(folder / "d" / pools.transfer, info):
         yield
@@ -97,7 +97,7 @@ async def test_sidecar_status_shows_no_attach_error_after_it_refuses_a_second_en
 
 @pytest.mark.parametrize(
     ("method", "opening"),
-    [(api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, wants_store=True)), (api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0))],
+    [(api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, wants_store=True)), (api.OPEN_POOL, OpenPool(PoolPurpose.STORE, 0, 0))],
 )
 async def test_sidecar_reports_an_attach_error_if_it_cannot_allocate_memory_for_the_kv_store(
     method, opening, tmp_path, monkeypatch

@@ -31,11 +31,11 @@ from tests.support.daemons import (
 )
 
 
-@pytest.mark.parametrize(("sizes", "max_tp_size", "path"), [((2, 2), 0, "tcp"), ((2, 4), 4, "tcp"), ((2, 1), 2, "shm")])
-async def test_ranks_share_one_control_and_data_address(sizes, max_tp_size, path, tmp_path):
+@pytest.mark.parametrize(("sizes", "path"), [((2, 2), "tcp"), ((2, 4), "tcp"), ((2, 1), "shm")])
+async def test_ranks_share_one_control_and_data_address(sizes, path, tmp_path):
     async with cluster_in(tmp_path) as cluster:
         node, _ = [await cluster.sidecar(name, path=PathPolicy.parse(path), directory="") for name in "pd"]
-        prefill, decode = [await cluster.engine(name, size, max_tp_size) for name, size in zip("pd", sizes, strict=True)]
+        prefill, decode = [await cluster.engine(name, size) for name, size in zip("pd", sizes, strict=True)]
         assert {agent.address for agent, _ in prefill} == {node.control}
         nbytes = await hand_off(prefill, decode)
         report = await call(node.control, api.GET_HANDOFF, "r")
@@ -45,15 +45,6 @@ async def test_ranks_share_one_control_and_data_address(sizes, max_tp_size, path
         await wait_for_release(prefill)
         with pytest.raises(StaleGrantError):
             await call(node.control, api.GET_HANDOFF, "declined")
-
-
-async def test_engine_serves_handoffs_on_its_configured_listen_address(tmp_path):
-    async with cluster_in(tmp_path) as cluster:
-        await cluster.sidecar("p")
-        await cluster.sidecar("d")
-        prefill = await cluster.engine("p", 1, listen="localhost:0")
-        assert prefill[0][0].address.startswith("localhost:")
-        await hand_off(prefill, await cluster.engine("d", 1))
 
 
 async def test_sidecar_status_describes_its_attached_engine_and_each_ranks_store_pool(tmp_path):

@@ -125,5 +125,5 @@ async def test_store_larger_than_memory_fails_with_a_hint_to_reduce_the_store_by
     async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
         assert "cannot hold the store" in caplog.text
         with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):
-            await call(f"unix:{tmp_path}/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, True))
+            await call(f"unix:{tmp_path}/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, True))
         assert "the store cannot be created" in caplog.text

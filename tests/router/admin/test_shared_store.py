@@ -130,7 +130,7 @@ async def attach_ranks(fleet, name, ranks, **options):
 
 async def test_prefix_operations_by_key_work_on_the_stores_of_a_second_data_parallel_rank(tmp_path):
     async with store_fleet(tmp_path) as fleet:
-        ranks = [OpenRank("vllm", local % 2, local, 2, 1, True, dp_rank=local // 2) for local in range(4)]
+        ranks = [OpenRank("vllm", local % 2, local, 2, True, dp_rank=local // 2) for local in range(4)]
         for name in "pd":
             fleet.workers[name] = (await attach_ranks(fleet, name, ranks, store_bytes=STORE_BLOCKS * LAYOUT.block_bytes))[2:]
         await fleet.store("p", TEXT)
@@ -149,7 +149,7 @@ async def test_prefix_operations_by_key_work_on_the_stores_of_a_second_data_para
 async def test_second_host_of_a_multi_host_engine_is_not_listed_as_a_separate_instance(tmp_path):
     async with store_fleet(tmp_path) as fleet:
         await fleet.add("p", has_store=False)
-        await attach_ranks(fleet, "worker", [OpenRank("vllm", 0, 0, 1, 1, True, dp_rank=1)])
+        await attach_ranks(fleet, "worker", [OpenRank("vllm", 0, 0, 1, True, dp_rank=1)])
         assert [each["name"] for each in (await fleet.admin("ListInstances"))["instances"]] == ["p"]
         assert [each["name"] for each in (await fleet.admin("ListInstances", instance="worker"))["instances"]] == ["worker"]
 

@@ -9,7 +9,7 @@ import numpy as np
 from kvferry.layout import Axis
 from kvferry.types import DevicePath, Path
 from tests.sim.data_net import Violation
-from tests.sim.handoff.plan import Health, Reach
+from tests.sim.handoff.plan import Health
 from tests.sim.loop import Life, current
 
 _CAP = re.compile("an earlier direct transfer from this peer has not ended|direct transfers (hold|are writing)")
@@ -128,5 +128,4 @@ def may_fail(source, target):
 
 
 def _find_best_path(source, target):
-    paths = _PATHS if source.reach is Reach.CHANNEL else ()
-    return next((path for path in paths if source.get_health(path) is target.get_health(path) is Health.WORKS), None)
+    return next((path for path in _PATHS if source.get_health(path) is target.get_health(path) is Health.WORKS), None)

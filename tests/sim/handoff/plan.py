@@ -15,16 +15,6 @@ _NUM_BLOCKS = 256
 _ORDER = (Axis.LAYER, Axis.BLOCK, Axis.TENSOR, Axis.TOKEN, Axis.HEAD)
 
 
-class Reach(Enum):
-    """How peers send their requests to a sidecar."""
-
-    CHANNEL = "channel"
-    RELEASED = "released"
-    """By RPC, because it does not know LocateChannel."""
-    FIREWALLED = "firewalled"
-    """By RPC, because its channel cannot be opened."""
-
-
 class Direct(Enum):
     """Whether a staged engine sends with GPUDirect."""
 
@@ -63,7 +53,6 @@ class EngineSpec:
     num_slots: int = 0
     step_tokens: int = 16
     step_seconds: float = 0.02
-    reach: Reach = Reach.CHANNEL
     host: str = ""
     pp_size: int = 1
     direct: Direct = Direct.OFF
@@ -184,7 +173,6 @@ def draw_plan(seed):
             random.choice((4, 5, 8, 16, 64)) if uses_client or random.random() < 0.65 else 0,
             random.choice((6, 16, 64)),
             random.choice((0.002, 0.02)),
-            random.choices(list(Reach), (8, 1, 1))[0],
             random.choice(("host", f"host{number}")),
         )
         for number in range(1 + max(map(max, pairs)))

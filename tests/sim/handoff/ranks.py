@@ -67,7 +67,7 @@ class Rank:
 
     def __init__(self, world, spec, number, is_kept, on_change):
         self.name = f"{spec.name}.{number}"
-        self.info = OpenRank("vllm", number, number, spec.tp_size, 1, False, spec.pp_size)
+        self.info = OpenRank("vllm", number, number, spec.tp_size, False, spec.pp_size)
         self.layout = layout = world.plan.make_layout(spec, number)
         self.loop = world.loop
         self.tasks = Tasks(world.loop)
@@ -96,9 +96,9 @@ class Rank:
         self.direct_pages = view_pages(self.cache, self.layout)
         self.direct = None if spec.device_path is DevicePath.STAGED else self._open_direct_paths()
         self.direct_memory = self.direct and DirectMemory(self, self.direct.caches.get(0))
-        self.engine = HandoffEngine(self.info, self.memory, layout, self.tasks, direct=self.direct)
-        self.endpoint = None
-        self.connection = SidecarConnection(self.engine, lambda each: self.engine.connect(each, Path(self.name), None), on_change)
+        self.engine = HandoffEngine(self.memory, layout, self.tasks, direct=self.direct)
+        self.endpoint = SimpleNamespace(call=self._call)
+        self.connection = SidecarConnection(self.engine, lambda each: self.engine.connect(each, Path(self.name)))
         self.tasks.spawn(self._stay_attached())
 
     def get_health(self, path):
@@ -107,9 +107,8 @@ class Rank:
     def has_sidecar(self):
         return self.connection.attachment is not None and not self.connection.is_lost
 
-    def notify(self, method, name, addresses):
-        for address in sorted(addresses):
-            self.tasks.submit(rpc.call(rpc.connect(address), method, name, self.load_seconds, address))
+    def _call(self, address, method, request, seconds):
+        return rpc.call(rpc.connect(address), method, request, seconds, address)
 
     def relocate(self):
         """Move the cache or the staging pool to the live session's arena, or out of a lost one."""
@@ -193,6 +192,7 @@ class Rank:
         while True:
             await asyncio.wait([self.tasks.spawn(self._attach())])
             await self.connection.on_lost(None)
+            self._on_change()
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _attach(self):

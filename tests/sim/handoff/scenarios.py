@@ -8,7 +8,7 @@ from random import Random
 from kvferry.types import DevicePath
 from tests.sim.faults import Faults
 from tests.sim.handoff.full_link import draw_full_link_plan
-from tests.sim.handoff.plan import Direct, EngineSpec, Health, Mishaps, Outages, Plan, Reach, draw_direct_plan, draw_plan
+from tests.sim.handoff.plan import Direct, EngineSpec, Health, Mishaps, Outages, Plan, draw_direct_plan, draw_plan
 
 _PREFILL = EngineSpec("prefill", step_tokens=64, step_seconds=0.01)
 _DECODE = EngineSpec("decode")
@@ -138,11 +138,6 @@ def direct_path_is_broken(seed):
     return Plan(seed, _make_direct(DevicePath.AUTO, prefill), num_requests=3, prompt_tokens=(2, 8))
 
 
-def direct_from_released_sidecar(seed):
-    """The requests of the fallback go by RPC."""
-    return Plan(seed, _make_direct(DevicePath.AUTO, replace(_STAGED[0], reach=Reach.RELEASED)), num_requests=2)
-
-
 def draw_mixed_plan(seed):
     """Every fifth seed checks the order of hand-offs, and the others inject faults."""
     return draw_plan(seed) if seed % 5 else draw_full_link_plan(seed)
@@ -171,7 +166,6 @@ SCENARIOS = {
             direct_with_busy_devices,
             direct_holds_at_their_cap,
             direct_path_is_broken,
-            direct_from_released_sidecar,
         )
     },
 }

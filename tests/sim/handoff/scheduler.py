@@ -11,7 +11,6 @@ from itertools import chain
 from types import SimpleNamespace
 from unittest import mock
 
-from kvferry._released.vllm.shards import HeadShards
 from kvferry.common.protocol.digest import Field, with_field
 from kvferry.workers.vllm.cache.groups import Groups, order_blocks
 from kvferry.workers.vllm.handoff import agent as agent_module
@@ -139,10 +138,9 @@ class Instance:
         for rank, cache in zip(self.ranks, self._caches, strict=True):
             with mock.patch.object(agent_module.Runtime, "__init__", partialmethod(_borrow_runtime, rank)):
                 stage, tp_rank = divmod(rank.info.rank, spec.tp_size)
-                shards = HeadShards(tp_rank, spec.tp_size)
                 topology = Topology(tp_rank, spec.tp_size, stage, spec.pp_size)
                 groups = [rank.layout.layers] * len(self._groups.members)
-                self._agents.append(TransferAgent(settings, rank.worker, shards, groups, topology=topology, device_cache=cache))
+                self._agents.append(TransferAgent(settings, rank.worker, groups, topology=topology, device_cache=cache))
         pause = 0.0
         while True:
             self._wake.clear()
@@ -366,5 +364,5 @@ def _identify(prompt, version, group):
 
 def _borrow_runtime(agent, rank, *_):
     """Give an agent the simulated rank's loop and connection instead of a thread and sockets."""
-    for name in ("loop", "tasks", "engine", "endpoint", "connection", "load_seconds", "has_sidecar", "notify"):
+    for name in ("loop", "tasks", "engine", "endpoint", "connection", "load_seconds", "has_sidecar"):
         setattr(agent, name, getattr(rank, name))

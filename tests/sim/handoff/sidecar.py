@@ -24,7 +24,7 @@ from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 from tests.sim.checked_store import CheckedStore
 from tests.sim.data_net import DataPort, SimTransport
-from tests.sim.handoff.plan import Direct, Reach
+from tests.sim.handoff.plan import Direct
 from tests.sim.loop import Process, SimClock
 from tests.sim.nodes import Checks, run_link
 
@@ -102,9 +102,7 @@ class Sidecar:
         spec = self.spec
         control = self._world.control
         self.connector = ConnectorService(Channels(self._clock, 100.0), self.data_port, spec.name)
-        is_released = spec.reach is Reach.RELEASED
-        handlers = [each for each in self.connector.inbound_handlers() if not (is_released and each[0] is api.LOCATE_POOLS)]
-        control.listen(self.process, f"{spec.name}:1", [handlers])
+        control.listen(self.process, f"{spec.name}:1", [self.connector.inbound_handlers()])
         for number in range(spec.num_ranks):
             name = f"{spec.name}.{number}"
             address = NodeAddress(NodeId(name), Incarnation(f"{self._random.getrandbits(64):016x}"))

@@ -58,7 +58,7 @@ FINDERS = {
     "no_wait_for_the_compute_event": ("direct_with_busy_devices", 0),
     "no_flush": ("direct_with_busy_devices", 2),
     "required_path_is_staged": ("direct", 6),
-    "silent_staging": ("direct_from_released_sidecar", 0),
+    "silent_staging": ("direct_path_is_broken", 0),
 }
 
 

@@ -44,7 +44,7 @@ from tests.sim.handoff.clients import ClientEngine
 from tests.sim.handoff.direct import check_holds, check_path, expect_report, may_fail
 from tests.sim.handoff.full_link import FullLink
 from tests.sim.handoff.nixl import NixlReader
-from tests.sim.handoff.plan import Direct, Outages, Reach
+from tests.sim.handoff.plan import Direct, Outages
 from tests.sim.handoff.rdma import DirectPlane, Export
 from tests.sim.handoff.scheduler import Instance, Request
 from tests.sim.handoff.sidecar import Sidecar
@@ -161,7 +161,7 @@ class World:
                 self._disturb(spec, self._find_spec(command.ticket.target))
         if table._device_failures.by_peer and spec.direct is Direct.ON and plan.only_delays:
             Violation("GPUDirect is suspended although no link has failed")
-        if plan.is_healthy and spec.reach is Reach.CHANNEL:  # A released sidecar promises only for rank 0.
+        if plan.is_healthy:
             for send in table._requests.by_call.values():
                 has_lease = send.request.num_segments and send.request.path is DevicePath.STAGED
                 if send.request.early and has_lease and _needs_prefill_step(send):
@@ -212,7 +212,6 @@ class World:
 
         seconds = _HEALTHY_SECONDS if plan.is_healthy else _FAULTY_SECONDS
         await self._wait_until(lambda: list_unfinished() or self._list_leaks(), seconds)
-        self._check_slow_paths()
         if self.full_link and all(self.outcomes.values()):
             self.full_link.check()
         if not plan.is_healthy:
@@ -238,13 +237,6 @@ class World:
 
     def _list_leaks(self):
         return [leak for each in (*self.engines.values(), *self.sidecars.values()) for leak in each.list_leaks()]
-
-    def _check_slow_paths(self):
-        for sidecar in self.sidecars.values():
-            for address, peer in sidecar.connector._peers._peers.items():
-                is_firewalled = self.sidecars[address.partition(":")[0]].spec.reach is Reach.FIREWALLED
-                if peer.is_released and is_firewalled and not any("slower" in w and address in w for w in self.warnings):
-                    Violation(f"the slow path to {address} was not reported")
 
     async def _check_recovery(self):
         """Once the faults have ended, a hand-off succeeds again."""
@@ -373,7 +365,7 @@ class World:
         target, _, name = located.partition("@")
         sidecar = self.sidecars[name]
         serve = sidecar.data_port.services.get(target)
-        if serve is None or sidecar.process.life is Life.DEAD or sidecar.spec.reach is Reach.FIREWALLED:
+        if serve is None or sidecar.process.life is Life.DEAD:
             raise ConnectionRefusedError
         self._connections.append(sock := Socket(self.control, current(), is_local=False, transform=self._damage_message))
         self.control.later(sidecar.process, serve, sock.pair(sidecar.process), lambda _: None)

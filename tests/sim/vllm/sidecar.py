@@ -60,7 +60,7 @@ class Sidecar:
         self._channels = Channels(self._clock, 100.0)
         self.connector = ConnectorService(self._channels, self.data_port, spec.name)
         world.control.listen(self.process, f"{spec.name}:1", [self.connector.inbound_handlers()])
-        handlers = [[(api.OPEN_RANK, self._open_rank)], self.connector.outbound_handlers()]
+        handlers = [[(api.OPEN_RANK, self._open_rank)]]
         world.control.listen(self.process, f"unix:{spec.name}/control.sock", handlers)
 
     def list_leaks(self):

@@ -39,7 +39,6 @@ def raises(kind, text=""):
 def check_modules_that_are_imported_on_demand():
     """Those that need torch, which is not installed, are still compiled, and run their imports from the standard library."""
     importlib.import_module("kvferry.workers.lmcache")
-    importlib.import_module("kvferry._released.rpc_link")
     for name in ("client", "device", "handoff"):
         package = importlib.import_module(f"kvferry.workers.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):

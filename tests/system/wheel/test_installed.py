@@ -67,7 +67,7 @@ class Cluster:
 def test_engine_side_loads_without_pyverbs_or_libibverbs(installed):
     script = """
 import importlib.metadata, sys
-import kvferry.cli.drain, kvferry.workers.attachment, kvferry._released.vllm.endpoint
+import kvferry.cli.drain, kvferry.workers.attachment, kvferry.workers.vllm.sidecar.endpoint
 from kvferry.native import _core
 [plugin] = importlib.metadata.entry_points(group="vllm.general_plugins")
 assert callable(plugin.load())

@@ -26,7 +26,6 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.request import Request
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from kvferry._released.vllm.shards import HeadShards
 from kvferry.keys import Fingerprint
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
@@ -179,7 +178,6 @@ def resolve_layouts(engine):
     several = CONNECTOR | {"kv_connector": "MultiConnector", "kv_connector_module_path": None}
     resolved = {
         "backend": resolve(supported=("LBNHC", "LBHNC")),
-        "max_tp_size": resolve(connector=CONNECTOR | {"kv_connector_extra_config": {"max_tp_size": 2}}),
         "MultiConnector": resolve(connector=several | {"kv_connector_extra_config": {"connectors": [CONNECTOR]}}),
     }
     with patch.object(engine.cache_config, "user_specified_block_size", True):
@@ -192,8 +190,7 @@ def describe_ranks(engine, config, layers, stages):
         memory = cache.find_memory()
         assert cache.is_packed or cache.format.layout.pool_bytes == memory.nbytes, config
         base = Fingerprint("tiny", "1", "bfloat16")
-        shards = HeadShards(topology.tp_rank, config.tp)
-        fingerprint = cache.build_fingerprint(base, shards)
+        fingerprint = cache.build_fingerprint(base)
         share = cache.store_layout and Share.fit(cache.store_layout, topology.num_store_ranks)
         ranks.append(
             SimpleNamespace(
@@ -205,7 +202,7 @@ def describe_ranks(engine, config, layers, stages):
                 stored=share and (share, *cache.describe_store(base, share)),
                 resharded=resharded
                 and SimpleNamespace(
-                    layout=resharded.format.layout, model=resharded.model, fingerprint=resharded.build_fingerprint(base, shards)
+                    layout=resharded.format.layout, model=resharded.model, fingerprint=resharded.build_fingerprint(base)
                 ),
                 order=memory.order,
                 sizes=[len(buffer) for buffer in memory.buffers],

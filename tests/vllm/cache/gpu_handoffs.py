@@ -7,7 +7,6 @@ from itertools import accumulate
 
 import numpy as np
 
-from kvferry._released.vllm.shards import HeadShards
 from kvferry.node import HandoffFormat
 from kvferry.router.fleet.instances import VLLM, KvFormat
 from kvferry.types import DevicePath, Verify
@@ -54,7 +53,6 @@ async def attach(cluster, name, engine, num_slots=0, device_path=DevicePath.STAG
         layout = rank.format.layout
         topology = rank.topology
         settings = Settings(cluster.folder / name, staging_bytes=num_slots * layout.block_bytes, device_path=device_path)
-        shards = HeadShards(topology.tp_rank, topology.tp_size)
         memory = np.zeros(sum(rank.sizes), np.uint8)
         cache = None
         if num_slots:
@@ -66,7 +64,7 @@ async def attach(cluster, name, engine, num_slots=0, device_path=DevicePath.STAG
         has_second_pool = may_reshard and rank.resharded
         create_agent = add_second_pool(rank, memory, cache) if has_second_pool else TransferAgent
         agent = create_agent(
-            settings, info, shards, rank.format.group_layers, local_rank=topology.rank, topology=topology, device_cache=cache
+            settings, info, rank.format.group_layers, local_rank=topology.rank, topology=topology, device_cache=cache
         )
         cluster.stack.push_async_callback(asyncio.to_thread, agent.close)
         await asyncio.to_thread(agent.start)

@@ -205,7 +205,7 @@ def test_switching_to_a_block_major_cache_changes_neither_the_model_fingerprint_
 
 
 def test_kv_cache_stays_layer_major_if_the_backend_or_connector_settings_rule_out_block_major(allocated):
-    assert allocated[Config()].layouts == dict.fromkeys(("backend", "max_tp_size", "MultiConnector", "kernel blocks"), "LBHNC")
+    assert allocated[Config()].layouts == dict.fromkeys(("backend", "MultiConnector", "kernel blocks"), "LBHNC")
 
 
 @pytest.mark.parametrize("release", snapshots.list_releases("vllm_caches.json"))

@@ -19,6 +19,7 @@ ABSTRACT = {"AttentionSpec", "UniformTypeKVCacheSpecs", "_HiSparseAuxiliaryManag
 _NO_CACHE_STATE = "The connector keeps no state that it would have to update here."
 _NO_RANGES = "MultiConnector then gives a whole load to one child. A hand-off's digest covers the whole prompt."
 UNUSED_HOOKS = {
+    "get_block_ids_with_load_errors": "No step reads a load's blocks before it has ended, so failures are reported by request.",
     "bind_kv_cache_manager": "Its default passes the block pool to bind_gpu_block_pool.",
     "clear_connector_metadata": _NO_CACHE_STATE,
     "finish_forward": _NO_CACHE_STATE,
@@ -97,7 +98,6 @@ try:
 except FeatureUnavailableError as error:
     found["error"] = str(error)
 connector = kvferry.workers.vllm.connector.KvferryConnector
-found["extras"] = [name for name in sys.modules if name.startswith("kvferry._released.vllm.") and "cache_log" not in name]
 hooks = {name for base in connector.__bases__ for name in dir(base) if not name.startswith("_")}
 found["inherited"], found["implemented"] = sorted(hooks - vars(connector).keys()), sorted(hooks & vars(connector).keys())
 if hasattr(kv_transfer, "KVCacheAccess"):
@@ -121,13 +121,6 @@ for options in (None, {"ignore": ["model.layers.0.self_attn.qkv_proj"]}, {"linea
     engine = engine_config(quantization="fp8_per_tensor", quantization_config=config)
     fingerprint = build_fingerprint(Fingerprint("m", "r", "float16"), engine, layout, [attention_layer()])
     found["quantizations"].append(fingerprint.quantization)
-
-from vllm.config import VllmConfig
-from kvferry.workers.vllm.compat.runtime import can_repeat_step
-
-engine = VllmConfig()
-engine.scheduler_config.async_scheduling = False
-found["repeats steps"] = can_repeat_step(engine)
 
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
@@ -177,10 +170,6 @@ def test_only_vllms_prefill_decode_connectors_are_detected_as_doing_their_own_ha
     assert {name for name, hands_off in found["siblings"].items() if hands_off} == expected
 
 
-def test_connector_does_not_import_legacy_feature_modules(found):
-    assert found["extras"] == []
-
-
 def test_installed_vllm_has_every_api_that_the_connector_uses(found):
     assert found["missing"] == []
 
@@ -198,11 +187,6 @@ def test_connector_asks_vllm_for_registrable_kv_memory_if_transfers_access_the_g
 
 def test_returning_moe_expert_ids_conflicts_with_loading_external_kv_only_on_old_vllm_versions(found):
     assert found["loses experts"] == [False, not IS_OFFICIAL]
-
-
-def test_only_the_v1_model_runner_may_load_kv_within_a_step(found):
-    """The V2 runner returns wrong tokens after such a load has failed. ``test_pair.py`` fails one wherever they are allowed."""
-    assert found["repeats steps"] is not IS_OFFICIAL
 
 
 def test_missing_vllm_weight_update_hook_is_named_in_the_error(found):

@@ -12,7 +12,6 @@ import pytest
 from tests.support.daemons import eventually
 from tests.support.tiny_models import VOCAB_SIZE
 from tests.vllm.support.engines import KEEP_SECONDS, Pair, newest_handoffs
-from tests.vllm.support.installed import IS_OFFICIAL
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
 
@@ -23,14 +22,6 @@ def prompts(count: int, seed: int) -> list[list[int]]:
     return [
         [draw.randrange(VOCAB_SIZE) for _ in range(draw.choice((1, 31, 32, 33, draw.randrange(2, 600))))] for _ in range(count)
     ]
-
-
-async def skip_unless_prompts_are_split(engines: Pair) -> None:
-    params = await engines.compute([1, 2, 3])
-    await engines.decode.ask([1, 2, 3], 1, params)
-    if not params["shares_prompts"]:
-        assert engines.as_on_gpu or IS_OFFICIAL
-        pytest.skip("split prefill needs a CPU and the V1 model runner")
 
 
 async def test_disaggregated_requests_give_the_same_tokens_as_a_single_engine(engines: Pair) -> None:
@@ -49,65 +40,6 @@ async def test_pages_are_transferred_during_prefill(engines: Pair) -> None:
     split, single = await engines.early_and_single(known, asked)
     assert [answer.tokens for answer in split] == [answer.tokens for answer in single]
     assert all(handoff.error is None for handoff in await newest_handoffs(engines, len(asked)))
-
-
-async def test_split_prefill_shares_a_prompt_between_both_engines(engines: Pair) -> None:
-    """The decode engine its end: while the beginning comes where it is idle, and otherwise after that."""
-    await skip_unless_prompts_are_split(engines)
-    draw = random.Random(12)
-    known, *asked = [[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(200, 900))] for _ in range(25)]
-    single = [(await engines.prefill.ask(tokens, 12)).tokens for tokens in asked]
-    params = await engines.compute(known)
-    await engines.decode.ask(known, 1, params)
-    [whole] = await newest_handoffs(engines, 1)
-    token_bytes = whole.report.bytes / -(-len(known) // 32) / 32
-    for at_once in (1, 8):
-        engines.prefill.forget()
-        engines.decode.forget()
-        for first in range(0, len(asked), at_once):
-            some = asked[first : first + at_once]
-            answers = await asyncio.gather(*(engines.ask_at_once(tokens, 12, params, may_share=True) for tokens in some))
-            assert [answer.tokens for answer in answers] == single[first : first + at_once]
-        handoffs = await newest_handoffs(engines, len(asked))
-        assert all(handoff.error is None for handoff in handoffs)
-        assert sum(handoff.report.bytes for handoff in handoffs) < 0.8 * token_bytes * sum(map(len, asked)), "ends do not cross"
-    await eventually(engines.all_free, "free")
-
-
-@pytest.mark.parametrize("client", ["waits", "leaves"])
-async def test_decode_instance_that_computes_a_prompts_suffix_recomputes_the_prefix_if_its_transfer_stalls(
-    client: str, engines: Pair
-) -> None:
-    """The prefill sidecar stalls while the decode engine computes the suffix."""
-    await skip_unless_prompts_are_split(engines)
-    draw = random.Random(client)
-    tokens = [draw.randrange(VOCAB_SIZE) for _ in range(400)]
-    name = f"client-{client}"
-    params = (await engines.prefill.ask(tokens, 1, {"do_remote_decode": True, "may_share": True})).params
-    assert 0 < params["remote_tokens"] < len(tokens)
-    source = engines.source.process
-    source.send_signal(signal.SIGSTOP)
-    try:
-        answer = asyncio.create_task(engines.decode.ask(tokens, 12, params, name))
-
-        async def waits() -> bool:
-            return len((await engines.target.status()).holdings) == 1
-
-        await eventually(waits, "the beginning is to come")
-        others = asyncio.create_task(engines.decode.held_blocks())
-        await asyncio.sleep(0.2)  # for what should not happen
-        assert not others.done(), "it waits within its step"
-        if client == "leaves":  # when the step has ended, and before it is computed again
-            engines.decode.abort(name)
-            assert (await answer).tokens is None
-            computed = (await engines.decode.ask(tokens, 12)).tokens
-        else:
-            computed = (await answer).tokens
-        await others
-    finally:
-        source.send_signal(signal.SIGCONT)
-    assert computed == (await engines.prefill.ask(tokens, 12)).tokens
-    await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
 
 async def test_only_uncached_blocks_are_transferred(engines: Pair) -> None:

@@ -115,7 +115,7 @@ async def test_tp1_and_tp2_hand_off_to_each_other(tmp_path: Path) -> None:
             stack.push_async_callback(daemon.close)
             await daemon.ready(directory)
         one, two = (
-            Engine(PYTHON, model, daemon, "kv_both", 32, ranks, socket_dir=str(tmp_path / f"{name}-{{rank}}"), most_ranks=2)
+            Engine(PYTHON, model, daemon, "kv_both", 32, ranks, socket_dir=str(tmp_path / f"{name}-{{rank}}"))
             for name, ranks, daemon in (("one", 1, daemons[0]), ("two", 2, daemons[1]))
         )
         for engine in (one, two):

@@ -5,19 +5,15 @@ import contextlib
 import io
 import json
 
-import httpx
 import numpy as np
 import pytest
 from PIL import Image
 
-from tests.support import released
-from tests.support.daemons import Daemon, directory_server
-from tests.vllm.support.deployment import Deployment, Instance, hits
-from tests.vllm.support.engines import POOL_BYTES
+from tests.support.daemons import directory_server
+from tests.vllm.support.deployment import Deployment, hits
 from tests.vllm.support.fleet import edited_copy, make_prompts
 from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.models import tiny_blip2
-from tests.vllm.support.servers import minimal_config, ready, serving
 from tests.vllm.support.stores import start, wait_until_listed
 
 pytestmark = [
@@ -95,26 +91,6 @@ async def test_kv_of_images_is_not_reused_after_the_processor_has_changed(deploy
     assert await first.read_counter("external_prefix_cache_hits") >= 64 * len(SEEDS)
     async with second.counts(received=1):
         await describe(second, [12], kv_transfer_params=await prefill(first, 12))
-
-
-async def test_release_0_7_hands_off_images_in_both_directions(deployment, tmp_path):
-    model = tiny_blip2(tmp_path / "model")
-    checkout = released.check_out(tmp_path / "released", "97bb76ba")
-    released.backport_checkpoint_digest(tmp_path / "released")
-    sidecar = Daemon("released", deployment.folder, deployment.target, pool_bytes=POOL_BYTES)
-    deployment.stack.push_async_callback(sidecar.close)
-    log = deployment.folder / "released.serve.log"
-    server = serving(model, log, minimal_config(sidecar), FLAGS, within=checkout, forks=False)
-    http = httpx.AsyncClient(base_url=await deployment.stack.enter_async_context(server), timeout=120, trust_env=False)
-    earlier = Instance(await deployment.stack.enter_async_context(http), log)
-    [current] = await start(deployment, model, first=FLAGS)
-    await ready([earlier.url])
-    await sidecar.ready(deployment.directory)
-    for seed, (source, target) in enumerate([(earlier, current), (current, earlier)]):
-        params = await prefill(source, seed)
-        assert ("checks_processor" in params) == (source is current)
-        async with target.counts(received=1, lost=0):
-            assert await describe(target, [seed], kv_transfer_params=params) == await describe(source, [seed])
 
 
 async def test_image_is_encoded_again_after_an_update_that_keeps_the_caches(deployment, tmp_path):

@@ -19,9 +19,8 @@ from tests.support.daemons import is_alive, processes
 from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.support.engines import ENVIRONMENT, POOL_BYTES, START_SECONDS
-from tests.vllm.support.installed import OTHER_PYTHON, PYTHON
+from tests.vllm.support.installed import PYTHON
 from tests.vllm.support.servers import fetched, kvferry_of, ready, serving, stock_router
-from tests.vllm.support.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -83,36 +82,6 @@ async def test_requests_through_the_router_give_the_same_tokens_as_a_single_serv
             assert await fetched(decode) == asked + sum(map(len, others))
             assert await fetched(decode, "kvferry_received_prompts") == len(prompts) + len(others) + 1
             assert await fetched(decode, "kvferry_lost_prompts") == 0
-
-
-@pytest.mark.healthy_fleet
-async def test_split_prefill_shares_long_prompts_between_both_servers(tmp_path: Path) -> None:
-    """Once the router has seen that they take long, which needs a model that does."""
-    draw = random.Random(2)
-    prompts = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(8)]
-    model = tiny_llama(tmp_path / "model", num_hidden_layers=8, num_attention_heads=16, num_key_value_heads=16, head_dim=128)
-    flag = "--no-async-scheduling"  # Split prefill waits for layers within a step, and needs the V1 model runner.
-    async with processes(tmp_path, pool_bytes=1 << 30) as daemons, contextlib.AsyncExitStack() as stack:
-        prefill, decode = [
-            await stack.enter_async_context(
-                serving(model, tmp_path / f"{number}.serve.log", kvferry_of(daemon), flag, python=OTHER_PYTHON)
-            )
-            for number, daemon in enumerate((daemons.source, daemons.target))
-        ]
-        await ready((prefill, decode))
-        await verify_fleet([prefill], [decode], "--split-prefill=idle")
-        http = await stack.enter_async_context(router_process([prefill], [decode], extra=["--split-prefill=idle"]))
-        answers = [await tokens_of(http, [prompt]) for prompt in prompts]
-        assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text
-        assert await fetched(decode, "kvferry_lost_prompts") == 0
-        # two steps of 256 tokens, and .62 of the rest in whole blocks
-        whole = 900
-        beginning = 768
-        # The slower the machine, the sooner the router predicts a prefill that is long enough to split.
-        totals = [num_whole * whole + (len(prompts) - num_whole) * beginning for num_whole in (1, 2, 3)]
-        assert await fetched(decode) in totals
-        async with httpx.AsyncClient(base_url=prefill, timeout=60, trust_env=False) as alone:
-            assert answers == [await tokens_of(alone, [prompt]) for prompt in prompts]
 
 
 def descendants(pid: int) -> list[int]:

@@ -203,14 +203,9 @@ class Pair:
         """As a router does it: the prompt to one, with what that answers the same request to the other."""
         return await self.decode.ask(tokens, max_tokens, await self.compute(tokens))
 
-    async def ask_at_once(
-        self, tokens: Sequence[int], max_tokens: int, known: dict[str, Any], name: str = "", *, may_share: bool = False
-    ) -> Answer:
-        """As a router does it that knows from an earlier answer, ``known``, where the prefill engine's connector listens.
-
-        ``may_share``: the decode engine may compute the end of the prompt.
-        """
-        common = {"transfer_id": str(uuid.uuid4()), "may_share": may_share}
+    async def ask_at_once(self, tokens: Sequence[int], max_tokens: int, known: dict[str, Any], name: str = "") -> Answer:
+        """As a router does it that knows from an earlier answer, ``known``, where the prefill engine's connector listens."""
+        common = {"transfer_id": str(uuid.uuid4())}
         prefill = self.prefill.ask(tokens, 1, common | {"do_remote_decode": True})
         asked = known | common | {"do_remote_prefill": True, "do_remote_decode": False}
         _, answer = await asyncio.gather(prefill, self.decode.ask(tokens, max_tokens, asked, name))

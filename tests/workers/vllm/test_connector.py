@@ -82,20 +82,25 @@ def test_transfer_params_round_trip_between_engines() -> None:
 
 
 def test_transfer_params_carry_the_address_of_each_rank() -> None:
-    source = Source("engine", ("10.0.0.1:4711", "10.0.0.1:4712"), R)
+    source = Source("engine", ("10.0.0.1:4711"), R)
     params = build_response_params(source, [3, 4])
     assert source_of(params) == source
-    for wrong in (5, "10.0.0.1:4712", [4712], None):
+    for wrong in (5, [4712], None):
         with pytest.raises(InvalidRequestError, match="remote_other_ranks"):
             source_of(params | {"remote_other_ranks": wrong})
 
 
+@pytest.mark.parametrize("name", ["listen", "max_tp_size", "most_ranks"])
+def test_error_names_a_removed_setting(name: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name} has been removed"):
+        settings_of({name: 2})
+
+
 def test_each_rank_has_its_own_sidecar_settings() -> None:
     assert settings_of({"socket_dir": "/run/a"}).socket_dir == Path("/run/a")
-    both = {"socket_dir": "/run/a-{rank}", "store_dir": "/run/{rank}/store", "listen": "10.0.0.1:4711"}
+    both = {"socket_dir": "/run/a-{rank}", "store_dir": "/run/{rank}/store"}
     second = settings_of(both, ranks=2).of_rank(1)
-    assert (second.socket_dir, second.store_dir, second.listen) == (Path("/run/a-1"), Path("/run/1/store"), "10.0.0.1:4712")
-    assert settings_of({"socket_dir": "/run/{rank}"}, ranks=2).of_rank(1).listen == "127.0.0.1:0", "any free port"
+    assert (second.socket_dir, second.store_dir) == (Path("/run/a-1"), Path("/run/1/store"))
     with pytest.raises(ConfigError, match="one store_dir for 2 ranks"):
         settings_of(both | {"store_dir": "/run/a"}, ranks=2)
 

@@ -7,10 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.control import HandOver, Piece
+from kvferry.control import Piece
 from kvferry.errors import InvalidRequestError, LayoutMismatchError
 from kvferry.layout import FUSED, DType, Layout
-from kvferry.proto.codec import api
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.cache.memory import CacheMemory
@@ -18,7 +17,6 @@ from kvferry.workers.vllm.handoff.params import Source, build_response_params, s
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.packing.pieces import BlockTable, Layer, Model, Part
 from kvferry.workers.vllm.topology import Sharding
-from tests.proto.example_messages import kinds
 
 NUM_BLOCKS = 24
 SHARD_BYTES = 3
@@ -115,12 +113,6 @@ def test_request_for_kv_that_the_rank_lacks_is_refused(change):
     assert source.packer.pack([piece], source.tables).num_slots == 1
     with pytest.raises(LayoutMismatchError, match="cannot be resharded"):
         source.packer.pack([replace(piece, **change)], source.tables)
-
-
-def test_requested_layer_head_and_block_ranges_survive_serialization_of_a_handoff_request():
-    [example] = [value for kind in kinds() if isinstance(value := kind.read(kind.example), HandOver)]
-    request = replace(example, pieces=(Piece(*range(1, 8)), Piece(*range(7))))
-    assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request
 
 
 def test_decode_request_sent_before_its_prefill_finishes_includes_the_prefill_sharding():

@@ -1,6 +1,5 @@
 """Rank numbering, and the requests between engines of different parallel sizes."""
 
-import sys
 from collections import defaultdict
 from dataclasses import replace
 from itertools import product
@@ -92,12 +91,3 @@ def test_dense_data_parallel_engine_on_a_second_node_finds_its_local_rank(is_ext
     settings = settings_of({"socket_dir": "/run/{dp_rank}"})
     assert topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine) == 1
     assert settings.of_rank(topology.server_rank, topology.dp_index).socket_dir.name == "5"
-
-
-def test_ranks_on_other_hosts_listen_on_their_own_address(monkeypatch):
-    network = SimpleNamespace(get_ip=lambda: "follower", join_host_port="{}:{}".format)
-    monkeypatch.setitem(sys.modules, "vllm.utils.network_utils", network)
-    assert endpoint.localize_listen("127.0.0.1:7401", is_first=False) == "127.0.0.1:7401"
-    monkeypatch.setattr(endpoint, "_can_bind", lambda _: False)
-    assert endpoint.localize_listen("leader:7401", is_first=False) == "follower:7401"
-    assert endpoint.localize_listen("leader:7400", is_first=True) == "leader:7400"

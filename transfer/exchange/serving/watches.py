@@ -37,7 +37,7 @@ class Watches:
                 promised = limit
                 is_complete = False
         if is_complete:
-            answer = Answer(split_tokens=offer.terms.split_tokens, allows_offset=allows_offset(self._layout, request))
+            answer = Answer(allows_offset=allows_offset(self._layout, request))
             self._requests.finish(send, answer)
         elif any(promised) and promised != send.promised:
             send.promised = promised

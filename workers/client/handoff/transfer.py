@@ -84,8 +84,8 @@ class TransferSession(PoolSession):
         pages = () if groups else pages
         self._duplicates = find_duplicates(enumerate(pages))
         self.memory = StagedMemory(self.copier, pages, worker.layout, self._check_duplicates)
-        self.engine = HandoffEngine(rank, self.memory, worker.layout, context.jobs, self._take_note, direct)
-        self._endpoint = RankEndpoint(rank, [self.engine.list_handlers(), [(api.GET_LOAD, self._get_load)]])
+        self.engine = HandoffEngine(self.memory, worker.layout, context.jobs, self._take_note, direct)
+        self._endpoint = RankEndpoint(rank, [[(api.GET_LOAD, self._get_load)]])
         self._connector = ""
         self._pool_dir = context.socket_dir
         self._link: Link | None = None
@@ -146,7 +146,7 @@ class TransferSession(PoolSession):
             if self._direct is not None:
                 await run_blocking(partial(self._direct.attach, self._pool_dir, self._attachment_number))
             self.address = f"{self._connector}/{self.context.local_rank}/{self.memory.max_lease}{self._address_suffix}"
-            self._link = self.engine.connect(attachment, self._pool_dir, self._endpoint.call)
+            self._link = self.engine.connect(attachment, self._pool_dir)
             self.engine.use(self._link)
         await super().on_attached(attachment)
 

@@ -60,8 +60,8 @@ class DirectReceiver:
         # load to its unfinished transfers, and any load to its running trial.
         self._parts: dict[Incoming, set[Incoming]] = {}
 
-    def start_session(self, *, has_sidecar: bool) -> list[m.Exposed]:
-        return self._transfers.start_session(has_sidecar=has_sidecar)
+    def start_session(self) -> list[m.Exposed]:
+        return self._transfers.start_session()
 
     def add_exports(self) -> list[m.Exposed]:
         return self._transfers.add_exports()
@@ -100,7 +100,7 @@ class DirectReceiver:
         self._transfers.abort_all(error)
         self._staged.abort_all(error)
 
-    def handle(self, message: m.Answer | m.Opened | m.Arrived) -> None:
+    def handle(self, message: m.Answer | m.Arrived) -> None:
         if isinstance(message, m.Answer) and self._transfers.expects(message):
             self._transfers.handle(message)
         else:

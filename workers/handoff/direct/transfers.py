@@ -86,20 +86,19 @@ class DirectTransfers:
         self._attempts: dict[Incoming, Attempt] = {}
         self._fills: dict[int, Attempt] = {}
 
-    def start_session(self, *, has_sidecar: bool) -> list[m.Exposed]:
+    def start_session(self) -> list[m.Exposed]:
         """Reset which GPU-to-GPU transports count as usable, because this rank has newly connected to its sidecar.
 
         Return the messages that tell the sidecar how peers can read this rank's KV cache.
         """
         paths = self._paths
-        old = "the rank does not hand off through a sidecar of this release"
         self._exports = dict(paths.exports)
         self._has_session = True
         for chooser in self.choosers.values():
-            chooser.reset({path: obstacle if has_sidecar else old for path, obstacle in paths.obstacles.items()})
-        if has_sidecar and any(attempt.is_held for attempt in self._attempts.values()):
+            chooser.reset(dict(paths.obstacles))
+        if any(attempt.is_held for attempt in self._attempts.values()):
             self._post_holds()
-        return paths.describe() if has_sidecar else []
+        return paths.describe()
 
     def add_exports(self) -> list[m.Exposed]:
         """Start using RDMA for a cache that could be exported to the sidecar only after the rank had attached.
@@ -226,8 +225,7 @@ class DirectTransfers:
         wanted = Receive(name, num_tokens, attempt.blocks, attempt.num_cached * size, seconds)
         self._fills[attempt.fill] = attempt
         num_bytes = self._count_bytes(attempt) * load.checks_size
-        is_first = not (attempt.number or attempt.credit.view)
-        self._outbox.post(m.Fill(attempt.fill, attempt.sources, wanted, num_bytes, is_first, path=attempt.path))
+        self._outbox.post(m.Fill(attempt.fill, attempt.sources, wanted, num_bytes, path=attempt.path))
 
     def _count_bytes(self, attempt: Attempt) -> int:
         return (len(attempt.blocks) - attempt.num_cached) * self._paths.caches[attempt.credit.view].layout.block_bytes
@@ -260,7 +258,7 @@ class DirectTransfers:
         else:
             done = m.Returned(loan.number, failure=str(error)[: m.MAX_DETAIL])
         address, asked = attempt.sources[loan.source]
-        request = m.Request(asked.name, m.Action.RETURN, asked.local_rank, asked.rank, asked.dp_rank, asked.part, early=True)
+        request = m.Request(asked.name, m.Action.RETURN, asked.local_rank, asked.rank, asked.dp_rank, early=True)
         self._outbox.post(m.Fill(new_key(), ((address, replace(request, returned=done)),)))
 
     # --- Finishing, retrying and failing transfers ---

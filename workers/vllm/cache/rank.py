@@ -43,7 +43,7 @@ from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
 from kvferry.workers.vllm.packing.pieces import Layer, Model, Part, find_held_shards, split_state
-from kvferry.workers.vllm.topology import Sharding, Shards, Topology
+from kvferry.workers.vllm.topology import Sharding, Topology
 
 if TYPE_CHECKING:
     import torch
@@ -188,7 +188,7 @@ class RankCache:
             tensors += bound if isinstance(bound, tuple | list) else [bound]
         return tensors
 
-    def build_fingerprint(self, base: Fingerprint, shards: Shards) -> Fingerprint:
+    def build_fingerprint(self, base: Fingerprint) -> Fingerprint:
         """Return the fingerprint for hand-offs, with the quantization scales of the current weights."""
         stage = self._topology.pp_rank
         layers = read_layers(self._config, self._caches, self._modules)
@@ -197,7 +197,7 @@ class RankCache:
         groups = [] if self._reshard else self._list_names()
         backends = [*chain.from_iterable(each.backends for each in self._stages)] if self.is_packed else None
         handoff = self._choose_handoff_format()
-        return build_fingerprint(base, self._engine, handoff.layout, modules, shards, groups, handoff.traits, backends)
+        return build_fingerprint(base, self._engine, handoff.layout, modules, groups, handoff.traits, backends)
 
     def _needs_equal_tp(self) -> bool:
         return f"--tensor-parallel-size {self._topology.tp_size}" in self.format.traits

@@ -19,11 +19,10 @@ from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat.siblings import find_handoff_child
-from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
+from kvferry.workers.vllm.compat.types import BlockPool
 
 __all__ = [
     "ProcessGroups",
-    "can_repeat_step",
     "fail_calls_on_exit",
     "find_caller",
     "find_handoff_sibling",
@@ -212,16 +211,6 @@ def fail_calls_on_exit(client: Any) -> None:
             task.cancel()
 
     intercept(client, "_call_utility_async", call)
-
-
-def can_repeat_step(engine: VllmConfig) -> bool:
-    """Return whether vLLM recomputes a running request correctly after a step has read KV that failed to load.
-
-    vLLM's scheduler recovers by lowering the request's count of computed tokens. That does not work, and the result is False, in
-    two cases. With asynchronous scheduling, the next step has already started from the bad KV. The V2 model runner keeps its own
-    count on the device, which it never lowers.
-    """
-    return not (engine.scheduler_config.async_scheduling or getattr(engine, "use_v2_model_runner", True))
 
 
 def has_load_plan(worker: Any) -> bool:

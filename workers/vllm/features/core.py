@@ -49,7 +49,7 @@ _API = (
         "to run transfers in a worker",
         {
             _BASE: "register_kv_caches get_handshake_metadata bind_connector_metadata wait_for_layer_load save_kv_layer "
-            "wait_for_save get_transfer_results get_block_ids_with_load_errors build_connector_worker_meta handle_preemptions"
+            "wait_for_save get_transfer_results build_connector_worker_meta handle_preemptions"
         },
     ),
     *declare_needs(
@@ -208,8 +208,7 @@ _SCHEDULER = (
             names.STEP: "kv_connector_block_state kv_cache_block_copies num_scheduled_tokens preempted_req_ids "
             "total_num_scheduled_tokens",
             "vllm.v1.core.kv_cache_utils:KVCacheBlockCopy.": "src_block_id dst_block_id",
-            "vllm.v1.outputs:KVConnectorOutput.": "failed_recving finished_recving finished_sending invalid_block_ids "
-            "kv_connector_worker_meta",
+            "vllm.v1.outputs:KVConnectorOutput.": "failed_recving finished_recving finished_sending kv_connector_worker_meta",
         },
     ),
     *declare_needs(

@@ -22,7 +22,6 @@ class TokenOutcome(StrEnum):
     MIN_TOKENS = "min_tokens"
     RESUMED = "resumed"
     AUDIT = "audit"
-    SPLIT = "split_prefill"
     FAILED_LOAD = "failed_load"
     NOT_SENT = "not_sent"
     SETTINGS = "settings"

@@ -149,8 +149,6 @@ class FirstTokens(SchedulerHooks):
         if request is None or request.is_finished():
             return
         obstacle = find_obstacle(request)
-        if obstacle is None and request.num_computed_tokens < request.num_prompt_tokens:
-            obstacle = TokenOutcome.SPLIT
         if obstacle is None:
             self._candidates[load.request] = _Candidate(request, digest_settings(self._engine, request), self._weights.view)
         else:

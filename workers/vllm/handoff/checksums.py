@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvferry.errors import KvferryError, ProtocolError
-from kvferry.transfer.exchange.driver import name_shard
 from kvferry.transfer.exchange.messages import Action, Offer, Pages, PageState, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import RequestId
@@ -27,9 +26,9 @@ class ChecksumOffer:
     It is not thread-safe, so use it only in callbacks of ``HandoffEngine.run``.
     """
 
-    def __init__(self, engine: HandoffEngine, prompt: Prompt, num_shards: int) -> None:
+    def __init__(self, engine: HandoffEngine, prompt: Prompt) -> None:
         self._engine = engine
-        name = name_shard(_name_offer(prompt.name), 0, num_shards)
+        name = _name_offer(prompt.name)
         # The checksums travel as the metadata of a hand-off without KV. It declares one dummy block, which becomes available only
         # with the checksums, so that a decode rank that asks early waits for them.
         self._out = Outgoing(Offer(new_key(), name, (1,), prompt.digest), lambda *_: None)

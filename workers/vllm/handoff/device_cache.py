@@ -91,7 +91,7 @@ class DeviceCache:
         if settings.is_direct:
             self.direct = DirectPaths(settings.device_path, self.copier, pages, layout)
         self.packer = create_packer(self.pool_layout) if create_packer else None
-        self.packing_obstacle = "" if self.packer else "max_tp_size is set, and must be removed from all instances"
+        self.packing_obstacle = "" if self.packer else "the rank has no packer"
         self.is_packed = is_packed
         self.detail = ""
         self._exported = (memory.buffers[0], layout.blocks) if settings.gpudirect else None

@@ -35,8 +35,6 @@ def find_direct_obstacle(
         "reshard packs hand-offs": settings.reshard,
         "context parallelism packs hand-offs": topology.has_context_parallelism,
         "pipeline parallelism packs the hand-offs of a model with several KV cache groups": topology.needs_packing(len(groups)),
-        "max_tp_size selects the hand-offs of version 0.1": settings.most_ranks,
-        "listen bypasses the sidecar": settings.has_listener,
     }
     return next((why for why, applies in obstacles.items() if applies), "")
 

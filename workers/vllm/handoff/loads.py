@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,8 +16,7 @@ from kvferry.common import logs, tracing
 from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
-from kvferry.proto.codec import api
-from kvferry.transfer.exchange.messages import Request
+from kvferry.transfer.exchange.messages import Action, Request
 from kvferry.transfer.exchange.reading import WHERE, is_withdrawal
 from kvferry.types import RequestId
 from kvferry.workers.device.base import DeviceEvent
@@ -29,10 +28,7 @@ from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Load, LoadHold
 from kvferry.workers.vllm.packing.packer import PackedCredits
 from kvferry.workers.vllm.sidecar.runtime import CONCURRENT_SECONDS, Runtime
-from kvferry.workers.vllm.topology import Shards, Topology
-
-if TYPE_CHECKING:
-    from kvferry._released.vllm.split_worker import IncomingPrefix
+from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["FinishedTransfers", "Loads"]
 
@@ -76,14 +72,11 @@ class _Loading(Struct, eq=False):
     """The state of an incoming hand-off.
 
     Attributes:
-        prefix: Set only in a split prefill, where this instance computes the rest of a prompt while the KV of its start arrives.
-            The current step then waits for that KV layer by layer.
-        parts: One transfer for each shard of the rank's KV heads.
+        parts: The transfer of the KV, and then that of its checksums, if they are needed.
     """
 
     load: Load
     span: tracing.OpenSpan | None
-    prefix: IncomingPrefix | None = None
     parts: Sequence[Incoming] = ()
     checksums: bytes = b""
     first_token: bytes = b""
@@ -118,27 +111,24 @@ class Loads:
         runtime: Runtime,
         cache: DeviceCache | None,
         layout: Layout,
-        shards: Shards,
         topology: Topology,
     ) -> None:
         self._runtime = runtime
         self._engine = runtime.engine
         self._cache = cache
         self._layout = layout
-        self._shards = shards
         self._topology = topology
         self._find_routes = lru_cache(partial(_list_route_fields, layout, topology))
         self._loading: dict[RequestId, _Loading] = {}
-        # Passes ended loads to the engine thread as (load, whether it succeeded, whether vLLM must recompute the prompt). An
-        # entry of None only wakes that thread.
-        self._ended = SimpleQueue[tuple[_Loading, bool, bool] | None]()
+        # Passes ended loads to the engine thread as (load, whether it succeeded, whether vLLM must recompute the prompt).
+        self._ended = SimpleQueue[tuple[_Loading, bool, bool]]()
 
     @property
     def is_pending(self) -> bool:
         return bool(self._loading)
 
     def wait(self, seconds: float) -> None:
-        """Block for up to ``seconds``, until a load has ended or another thread calls :meth:`wake`.
+        """Block for up to ``seconds``, until a load has ended.
 
         If possible, this thread handles the sidecar's messages meanwhile, so that no other has to be woken for them.
         """
@@ -150,10 +140,6 @@ class Loads:
         except Empty:
             return
         self._ended.put(outcome)
-
-    def wake(self) -> None:
-        """Wake the engine thread if it is waiting for a load to end. Any thread may call this."""
-        self._post(None)
 
     @property
     def has_ended(self) -> bool:
@@ -168,21 +154,14 @@ class Loads:
         if self._cache is not None:
             self._cache.step_start = self._cache.copier.device.record_event()
 
-    def start(self, loads: Collection[Load], prefix: IncomingPrefix | None) -> None:
-        """Start receiving KV from prefill instances.
-
-        ``prefix`` is given if this step computes the end of a prompt while its prefix arrives. It tracks the layers that have
-        arrived.
-        """
+    def start(self, loads: Collection[Load]) -> None:
+        """Start receiving KV from prefill instances."""
         queued = self._cache.copier.device.record_event() if self._cache is not None else None
         step_start = self._cache.step_start if self._cache is not None else None
         with self._engine.batch:
             for load in loads:
                 loading = self._loading[load.request] = _Loading(load, tracing.open_span("kv.load", load.request))
                 after = step_start if load.overlaps_step and step_start is not None else queued
-                if load.in_step and prefix is not None:
-                    loading.prefix = prefix
-                    prefix.begin(load)
                 # Planning a load that reshards KV is slow, so it runs on the event loop instead of the engine thread.
                 if load.source.sharding or (self._cache is not None and self._cache.is_packed):
                     self._runtime.loop.call_soon_threadsafe(self._prepare, loading, after, self._plan_packed)
@@ -212,9 +191,7 @@ class Loads:
                 self.abort(request, CancelledByCallerError("the load was aborted", where=WHERE))
         ended = FinishedTransfers(sent, set(), set(), 0, [], [], {})
         while not self._ended.empty():
-            if (outcome := self._ended.get()) is None:
-                continue
-            loading, is_loaded, has_failed = outcome
+            loading, is_loaded, has_failed = self._ended.get()
             ended.num_loaded += is_loaded
             if loading.checksums:
                 ended.checksums[loading.load.request] = loading.checksums
@@ -227,18 +204,16 @@ class Loads:
                 hold = LoadHold(load.request, self._topology.rank, load.blocks[load.cached_tokens // self._layout.block_tokens :])
                 self._cache.hold_until(hold, [loading])
                 ended.held.append(hold)
-            if not loading.load.in_step:
-                ended.received.add(loading.load.request)
-                ended.failed.update([loading.load.request] * has_failed)
+            ended.received.add(loading.load.request)
+            ended.failed.update([loading.load.request] * has_failed)
         return ended
 
     def _prepare(
-        self, loading: _Loading, after: DeviceEvent | None, make_plan: Callable[[Load, Request], list[tuple[Credits, Sources]]]
+        self, loading: _Loading, after: DeviceEvent | None, make_plan: Callable[[Load, Request], tuple[Credits, Sources]]
     ) -> None:
         load = loading.load
         source = loading.load.source
         is_staged = self._cache is not None
-        is_watched = source.early and (is_staged or not load.in_step)
         request = Request(
             source.name,
             dp_rank=source.dp_rank or 0,
@@ -249,26 +224,21 @@ class Loads:
         )
         num_missing = len(load.blocks) - load.cached_tokens // self._layout.block_tokens
         peer = source.addresses, source.dp_rank
-        # A load for which the running step waits cannot wait for others.
-        demand = None if load.in_step else Demand(request, peer, num_missing, load.namespace, load.num_tokens)
+        demand = Demand(request, peer, num_missing, load.namespace, load.num_tokens)
         parts = []
         try:
-            names = self._shards.names(RequestId(load.request[-_MAX_REQUEST_ID:]))
-            for name, (plan, sources) in zip(names, make_plan(load, request), strict=True):
-                watched = to_watches(sources, seconds=CONCURRENT_SECONDS, lead=source.addresses[0]) if is_watched else ()
-                on_opened = None if loading.prefix is None else partial(loading.prefix.follow, self._runtime, load.request)
-                on_end = partial(self._end_part, loading)
-                on_held = partial(self._hold, loading)
-                part = Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held, demand=demand)
-                part.unannounced = sources
-                parts.append(part)
+            plan, sources = make_plan(load, request)
+            name = RequestId(load.request[-_MAX_REQUEST_ID:])
+            watched = to_watches(sources, seconds=CONCURRENT_SECONDS) if source.early else ()
+            on_end = partial(self._end_part, loading)
+            on_held = partial(self._hold, loading)
+            parts.append(Incoming(name, plan, watched, after, on_end, on_held=on_held, demand=demand, unannounced=sources))
         except Exception as error:  # noqa: BLE001 - vLLM waits for a result, whatever the failure
             loading.error = error
         self._engine.run(self._begin, loading, parts)
 
-    def _plan_blocks(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
+    def _plan_blocks(self, load: Load, request: Request) -> tuple[Credits, Sources]:
         layout = self._layout
-        shards = self._shards
         source = load.source
         size = layout.block_tokens
         num_blocks = len(load.blocks)
@@ -277,19 +247,16 @@ class Loads:
         ask = partial(
             replace, request, block_tokens=size, num_blocks=num_blocks, num_cached=num_cached, num_missing=load.num_missing
         )
-        if shards.is_cut:
-            by_shard = [((address, ask(part=part)),) for address, part in shards.sources(source.addresses)]
-            return [(BlockCredits(shards.blocks(load.blocks, n), each, max_blocks), each) for n, each in enumerate(by_shard)]
         routes = self._find_routes(source.tp_size, source.pp_size)
         sources = tuple([(source.addresses[route["rank"]], ask(**route)) for route in routes])
-        return [(BlockCredits(load.blocks, sources, max_blocks), sources)]
+        return BlockCredits(load.blocks, sources, max_blocks), sources
 
-    def _plan_packed(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
+    def _plan_packed(self, load: Load, request: Request) -> tuple[Credits, Sources]:
         if self._cache is None:
             why = 'this instance needs "reshard": true, because its cache is not staged'
             raise LayoutMismatchError("the KV cache cannot be resharded", where=WHERE, why=why)
         plan = PackedCredits(self._cache.get_packer(), load, request, self._cache.memory.max_blocks)
-        return [(plan, plan.sources)]
+        return plan, plan.sources
 
     # The following callbacks start, abort and finish KV loads. They are run by HandoffEngine, which transfers this rank's KV.
 
@@ -351,7 +318,7 @@ class Loads:
         if error is None:
             self._report(loading, None)
             return
-        runtime.notify(api.DECLINE, load.source.name, set(load.source.addresses))
+        runtime.notify(Action.DECLINE, load.source, range(len(load.source.addresses)))
         if seconds := self._choose_grace(loading, error):
             loading.awaits_abort = True
             runtime.loop.call_soon_threadsafe(runtime.loop.call_later, seconds, self._engine.run, self._end_grace, loading)
@@ -360,7 +327,7 @@ class Loads:
 
     def _choose_grace(self, loading: _Loading, error: Exception) -> float:
         """Return how many seconds a failed load waits for its request to be aborted."""
-        if loading.load.in_step or loading.is_aborted or loading.is_preempted:
+        if loading.is_aborted or loading.is_preempted:
             return 0.0
         if is_withdrawal(error):
             return _ABORT_GRACE_SECONDS
@@ -381,12 +348,10 @@ class Loads:
             log.warning("hand-off failed; recomputing the prompt: %s", fields, exc_info=exc_info)
         del self._loading[load.request]
         self._post((loading, error is None, has_failed))
-        if loading.prefix is not None:
-            loading.prefix.ended(load.request, failed=error is not None)
         if loading.span is not None:
             loading.span.end(error, request=load.request)
 
-    def _post(self, outcome: tuple[_Loading, bool, bool] | None) -> None:
+    def _post(self, outcome: tuple[_Loading, bool, bool]) -> None:
         self._ended.put(outcome)
         if (shared := self._engine.shared) is not None:
             shared.wake()

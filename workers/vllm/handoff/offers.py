@@ -7,16 +7,14 @@ import re
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import wait
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, chain, pairwise
-
-from msgspec import Struct, field
 
 from kvferry.common import logs
 from kvferry.control import Piece
 from kvferry.errors import DeadlineExceededError, KvferryError
 from kvferry.keys import Namespace
-from kvferry.transfer.exchange.driver import name_shard
 from kvferry.transfer.exchange.messages import MAX_NAME, Offer, Pages, PageState
 from kvferry.transfer.exchange.reading import make_refusal
 from kvferry.types import BlockId, RequestId
@@ -28,7 +26,6 @@ from kvferry.workers.vllm.handoff.checksums import ChecksumOffer
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Chunk, Prefix, Prompt, StepPlan, Writer
 from kvferry.workers.vllm.packing.pieces import BlockTable
-from kvferry.workers.vllm.topology import Shards
 
 __all__ = ["Offers"]
 
@@ -39,26 +36,24 @@ _MAX_UNREAD = 256
 _ZEROS = re.compile(b"\0+")
 
 
-class _Prefill(Struct, eq=False):
-    """One attempt to prefill a prompt on this rank.
-
-    ``offers`` has its outgoing KV hand-off, or several if the ``max_tp_size`` setting splits the rank's KV heads into shards.
-    """
+@dataclass(slots=True, eq=False)
+class _Prefill:
+    """One attempt to prefill a prompt on this rank."""
 
     prompt: Prompt
     promised: bytearray  # One flag per block, set if the block was made available to decode ranks before the prefill's last step.
-    offers: list[Outgoing] = field(default_factory=list)
+    out: Outgoing = field(init=False)
     # The block IDs of each prompt chunk that decode ranks may read while the prefill still runs. The key is the index of the
     # chunk's first block among the prompt's blocks.
     chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)
     is_abandoned: bool = False
     is_withdrawn: bool = False
-    num_open: int = 0
+    is_open: bool = True
     checksums: ChecksumOffer | None = None
 
     def done(self) -> bool:
         """Return whether nothing reads the prefill's blocks any more."""
-        return not self.num_open
+        return not self.is_open
 
     def list_unpromised(self, first: int = 0) -> list[tuple[int, int]]:
         """Return the [start, end) ranges of the prompt's blocks, from index ``first``, that decode ranks may not yet read."""
@@ -83,7 +78,7 @@ class Offers:
     Only the engine thread may use it. ``cache`` is None if the KV cache is in the sidecar's shared memory.
     """
 
-    def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
+    def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, keep_seconds: float, rank: int) -> None:
         # Each rank tells its sidecar when it starts a prefill, so that decode ranks can request the KV. Rank 0's message is
         # urgent, because the router waits for it to learn that the prefill has started. The other ranks send theirs together with
         # their next message, which saves the sidecar a wake-up.
@@ -98,7 +93,6 @@ class Offers:
         self._engine = engine
         self._sender = engine.sender
         self._cache = cache
-        self._shards = shards
         self._keep_seconds = keep_seconds
         self._prefills: dict[RequestId, _Prefill] = {}
         # The requests whose last prefill step has started. vLLM will not free their blocks until the connector reports that it
@@ -144,14 +138,13 @@ class Offers:
         """Return, for each request whose prefill this step completes, a thread-safe function that sends its first token."""
         senders: dict[str, Callable[[bytes], None]] = {}
         for prefill in self._ending:
-            if prefill.offers[0].terms.awaits_metadata:
-                senders[prefill.prompt.request] = partial(self._engine.run, self._send_metadata, prefill.offers[0])
+            if prefill.out.terms.awaits_metadata:
+                senders[prefill.prompt.request] = partial(self._engine.run, self._send_metadata, prefill.out)
         return senders
 
     def layer_written(self) -> None:
         for prefill in self._ending:
-            for out in prefill.offers:
-                self._engine.run(self._sender.report_layer, out)
+            self._engine.run(self._sender.report_layer, prefill.out)
 
     def end(self) -> Copies:
         """Tell the outgoing hand-offs that all GPU kernels of this engine step have been launched.
@@ -180,7 +173,7 @@ class Offers:
     def withdraw(self, request: RequestId) -> None:
         """Stop offering a request's KV, unless its hand-off has ended."""
         prefill = self._prefills.get(request)
-        if prefill is not None and prefill.num_open:
+        if prefill is not None and prefill.is_open:
             self._engine.run(self._withdraw, prefill)
 
     def withdraw_all(self) -> None:
@@ -200,7 +193,7 @@ class Offers:
                 self._engine.run(self._withdraw, self._prefills.pop(request))
         if not self._finished:
             return set()
-        sent = {request for request in self._finished if not self._prefills[request].num_open}
+        sent = {request for request in self._finished if not self._prefills[request].is_open}
         for request in sent:
             del self._prefills[request]
         self._finished -= sent
@@ -239,8 +232,7 @@ class Offers:
                 self._promise(prefix.chunk, queued)
         if self._cache is None:
             for prefill in self._ending:
-                for shard, out in enumerate(prefill.offers):
-                    self._sender.compute(out, self._shards.blocks(tuple(chain(*prefill.prompt.blocks)), shard))
+                self._sender.compute(prefill.out, tuple(chain(*prefill.prompt.blocks)))
         if self._defers_offers:
             self._engine.defer_offers()
 
@@ -268,8 +260,8 @@ class Offers:
         offset = len(prefill.promised) - len(chunk.blocks) if chunk.first is None else chunk.first
         for first, end in prefill.list_unpromised(offset):
             blocks = chunk.blocks[first - offset : end - offset]
-            for shard, out in enumerate(prefill.offers if blocks else ()):
-                self._sender.prefetch(out, first, self._shards.blocks(blocks, shard), after, copies)
+            if blocks:
+                self._sender.prefetch(prefill.out, first, blocks, after, copies)
 
     def _promise(self, chunk: Chunk, after: DeviceEvent | None) -> None:
         """Let decode ranks read a chunk of an unfinished prompt's blocks once the device event ``after`` has completed."""
@@ -278,14 +270,12 @@ class Offers:
             return
         prefill.promised[chunk.first : chunk.first + len(chunk.blocks)] = b"\1" * len(chunk.blocks)
         prefill.chunks[chunk.first] = chunk.blocks
-        for shard, out in enumerate(prefill.offers):
-            blocks = self._shards.blocks(chunk.blocks, shard)
-            if self._cache is None:
-                # The sidecar reads this KV cache directly from shared memory. Despite its name, `prefetch` then copies nothing,
-                # and only tells the sidecar that the blocks are ready to send.
-                self._sender.prefetch(out, chunk.first, blocks, after, [])
-            else:
-                self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
+        if self._cache is None:
+            # The sidecar reads this KV cache directly from shared memory. Despite its name, `prefetch` then copies nothing, and
+            # only tells the sidecar that the blocks are ready to send.
+            self._sender.prefetch(prefill.out, chunk.first, chunk.blocks, after, [])
+        else:
+            self._sender.hold(prefill.out, chunk.first, chunk.blocks, after, is_deferred=True, end_token=chunk.end_token)
 
     def _promise_rest(self, prefill: _Prefill, after: DeviceEvent | None) -> None:
         """In a prompt's last prefill step, make the blocks that were not yet announced available to decode ranks."""
@@ -296,20 +286,18 @@ class Offers:
         # prompt's remaining blocks as one range, so they must also be reported ready as one range.
         if self._cache is None:
             runs = [(runs[0][0], len(offered))]
+        # In a chunked prefill, tell the sidecar about the last chunk only once it is computed. The sidecar could otherwise batch
+        # it with earlier chunks into one GPU-to-host copy, which would delay those until this step ends. The exception is a
+        # decode rank with a different KV sharding (needs_pieces). It requests each chunk separately, and early notice lets it
+        # plan the transfer during the step.
+        is_deferred = has_earlier and not prefill.out.terms.needs_pieces
         for first, end in runs:
-            for shard, out in enumerate(prefill.offers):
-                # In a chunked prefill, tell the sidecar about the last chunk only once it is computed. The sidecar could
-                # otherwise batch it with earlier chunks into one GPU-to-host copy, which would delay those until this step ends.
-                # The exception is a decode rank with a different KV sharding (needs_pieces). It requests each chunk separately,
-                # and early notice lets it plan the transfer during the step.
-                is_deferred = has_earlier and not out.terms.needs_pieces
-                self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
+            self._sender.hold(prefill.out, first, tuple(offered[first:end]), after, is_deferred=is_deferred)
 
     def _abandon_unfinished(self, copies: Copies) -> None:
         for prefill in [prefill for prefill in self._open if not prefill.prompt.blocks]:
             self._withdraw(prefill, may_return=True)
-            for out in prefill.offers:
-                copies += out.list_downloads()
+            copies += prefill.out.list_downloads()
 
     def _offer(self, prompt: Prompt) -> _Prefill:
         """Return the hand-off state of ``prompt``'s running prefill.
@@ -320,8 +308,7 @@ class Offers:
         if prefill is not None and not (prefill.prompt.blocks or prefill.is_abandoned):
             if (prefill.prompt.digest, prefill.prompt.lengths) != (prompt.digest, prompt.lengths):
                 error = make_refusal(prompt.name, "the prefill instance's weights changed during the prefill")
-                for out in prefill.offers:
-                    self._sender.withdraw(out, error)
+                self._sender.withdraw(prefill.out, error)
             prefill.prompt = prompt
             return prefill
         # If vLLM has preempted and restarted this prefill, withdraw the earlier attempt's hand-off, whose blocks vLLM has freed.
@@ -329,32 +316,27 @@ class Offers:
         self._withdraw(prefill, may_return=True)
         is_repeat = prefill is not None
         cache = self._cache
-        shards = self._shards
-        prefill = self._prefills[prompt.request] = _Prefill(prompt, bytearray(sum(prompt.lengths)), num_open=shards.own)
+        terms = Offer(
+            new_key(),
+            prompt.name,
+            prompt.lengths,
+            prompt.digest,
+            has_all_tokens=prompt.has_all_tokens,
+            namespace=Namespace(prompt.namespace[:MAX_NAME]),
+            num_tokens=prompt.num_tokens,
+            keep_seconds=self._keep_seconds,
+            is_repeat=is_repeat,
+            needs_pieces=cache is not None and cache.is_packed,
+            packing_obstacle=_NOT_STAGED if cache is None else cache.packing_obstacle,
+            detail="" if cache is None else cache.detail,
+            awaits_metadata=self.sends_tokens,
+        )
+        prefill = self._prefills[prompt.request] = _Prefill(prompt, bytearray(sum(prompt.lengths)))
+        prefill.out = Outgoing(terms, partial(self._end_offer, prefill), partial(self._pack, prefill))
         self._open[prefill] = None
         if prompt.has_checksums and self._offers_checksums:
-            prefill.checksums = ChecksumOffer(self._engine, prompt, shards.own)
-        for shard in range(shards.own):
-            terms = Offer(
-                new_key(),
-                name_shard(prompt.name, shard, shards.own),
-                prompt.lengths,
-                prompt.digest,
-                part=shards.first + shard,
-                has_all_tokens=prompt.has_all_tokens,
-                namespace=Namespace(prompt.namespace[:MAX_NAME]),
-                num_tokens=prompt.num_tokens,
-                split_tokens=prompt.tokens,
-                keep_seconds=self._keep_seconds,
-                is_repeat=is_repeat,
-                needs_pieces=cache is not None and cache.is_packed,
-                packing_obstacle=_NOT_STAGED if cache is None else cache.packing_obstacle,
-                detail="" if cache is None else cache.detail,
-                awaits_metadata=self.sends_tokens and not shard and not prompt.tokens,
-            )
-            prefill.offers.append(Outgoing(terms, partial(self._end_offer, prefill), partial(self._pack, prefill)))
-        for out in prefill.offers:
-            self._sender.offer(out)
+            prefill.checksums = ChecksumOffer(self._engine, prompt)
+        self._sender.offer(prefill.out)
         return prefill
 
     def _send_metadata(self, out: Outgoing, metadata: bytes) -> None:
@@ -365,8 +347,7 @@ class Offers:
         if prefill is not None:
             prefill.is_abandoned |= may_return
             prefill.is_withdrawn = True
-            for out in prefill.offers:
-                self._sender.withdraw(out, may_return=may_return)
+            self._sender.withdraw(prefill.out, may_return=may_return)
             if prefill.checksums is not None:
                 prefill.checksums.withdraw()
 
@@ -377,15 +358,14 @@ class Offers:
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)
 
     def _end_offer(self, prefill: _Prefill, _: object, error: KvferryError | None) -> None:
-        prefill.num_open -= 1
-        if not prefill.num_open:
-            del self._open[prefill]
-            if self.on_end is not None and not prefill.is_withdrawn:
-                self.on_end(prefill.prompt.request, error)
-        if prefill.checksums is not None and not prefill.num_open:
+        prefill.is_open = False
+        del self._open[prefill]
+        if self.on_end is not None and not prefill.is_withdrawn:
+            self.on_end(prefill.prompt.request, error)
+        if prefill.checksums is not None:
             prefill.checksums.withdraw_after(0 if error else self._keep_seconds)
         if error is not None:
             self._unread.append(prefill.prompt.name)
-        if not prefill.num_open and isinstance(error, DeadlineExceededError):
+        if isinstance(error, DeadlineExceededError):
             fields = logs.shown(request=prefill.prompt.request, seconds=self._keep_seconds, why=error)
             log.warning("releasing KV that no decode instance requested in time: %s", fields)

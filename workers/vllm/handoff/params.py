@@ -3,8 +3,7 @@
 Pure (no I/O).
 
 The fields follow NixlConnector's, so routers built for it work unchanged. To send the decode request while the prefill still runs
-(concurrent dispatch), a router puts its own ``transfer_id`` into both requests. If both also have ``may_share``, the decode
-instance may compute the end of the prompt (split prefill).
+(concurrent dispatch), a router puts its own ``transfer_id`` into both requests.
 """
 
 from __future__ import annotations
@@ -36,8 +35,6 @@ class Source:
         addresses: The HOST:PORT of ConnectorService for each rank. Ranks that share a sidecar repeat its address.
         name: The transfer ID.
         early: Whether the prefill may not have started yet.
-        tokens: How many leading prompt tokens the instance computes, leaving the rest to the decode instance. 0 means all.
-        may_share: Whether the instance may compute only part of the prompt, so that the decode instance must ask how much.
         pp_size: The number of pipeline stages, times the prefill-context-parallel size if ``sharding`` is set. ``addresses``
             lists one stage after another.
         dp_rank: The engine's data-parallel rank, if its API server has several engines.
@@ -50,8 +47,6 @@ class Source:
     addresses: tuple[str, ...]
     name: RequestId
     early: bool = False
-    tokens: int = 0
-    may_share: bool = False
     pp_size: int = 1
     dp_rank: int | None = None
     sharding: Sharding | None = None
@@ -111,8 +106,6 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     early = "transfer_id" in params
     name = "transfer_id" if early else "remote_request_id"
     others = params.get("remote_other_ranks", [])
-    tokens = params.get("remote_tokens")
-    may_share = early and params.get("may_share") is True
     valid = {"remote_other_ranks": isinstance(others, list) and all(map(_is_name, others))}
     num_ranks = 1 + len(others) if isinstance(others, list) else 1
     tp_size = params.get("tp_size") or num_ranks
@@ -137,14 +130,10 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    # remote_tokens says how many tokens the prefill instance has computed. Ignore it if the router sent this decode request
-    # before the prefill finished. The router had no response for this prompt yet, and reused the parameters of an earlier one, so
-    # the count belongs to another prompt.
-    tokens = tokens if isinstance(tokens, int) and not early else 0
     engine = params["remote_engine_id"]
     transfer = RequestId(params[name])
     pp_size = num_ranks // tp_size
-    return Source(engine, addresses, transfer, early, tokens, may_share, pp_size, dp_rank, sharding, num_outputs, resharding)
+    return Source(engine, addresses, transfer, early, pp_size, dp_rank, sharding, num_outputs, resharding)
 
 
 def _is_name(value: object) -> bool:
@@ -168,11 +157,7 @@ def _write_sharding(sharding: Sharding) -> dict[str, Any]:
 
 
 def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
-    """Return the ``kv_transfer_params`` of a prefill response.
-
-    Their field ``shares_prompts`` tells routers whether this instance can leave the end of a prompt to the decode instance (split
-    prefill).
-    """
+    """Return the ``kv_transfer_params`` of a prefill response."""
     first, *others = source.addresses
     host, _, port = first.rpartition(":")
     return {
@@ -185,8 +170,6 @@ def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
         "remote_other_ranks": others,
         "remote_block_ids": blocks,
         "tp_size": source.tp_size,
-        "shares_prompts": source.may_share,
-        **({"remote_tokens": source.tokens} if source.tokens else {}),
         **({"remote_outputs": source.num_outputs} if source.num_outputs else {}),
         **({} if source.dp_rank is None else {"remote_dp_rank": source.dp_rank}),
         **({"remote_sharding": _write_sharding(source.sharding)} if source.sharding else {}),

@@ -102,12 +102,12 @@ class PrefillPlanner:
         else:
             record.prefill = Prefill(name, num_outputs=num_outputs)
         if num_held_back:
-            self.cut_prompt(request, request.num_prompt_tokens - num_held_back)
+            self._cut_prompt(request, request.num_prompt_tokens - num_held_back)
         elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
             # With sliding windows, the decode instance does not load the last prompt token's KV. Leave that token out of the
             # prefill too, or vLLM's checksums of the last block would cover different tokens on the two instances and not match.
             record.prefill.uncomputed = request.prompt_token_ids[-1:]
-            self.cut_prompt(request, request.num_prompt_tokens - 1)
+            self._cut_prompt(request, request.num_prompt_tokens - 1)
 
     def shorten_later_sample(self, record: Record, computed: int) -> bool:
         """Avoid a repeated prefill in a request with ``n`` above 1, by cutting a later sample's prompt to one token.
@@ -127,7 +127,7 @@ class PrefillPlanner:
             truncate_prompt(request, 1)
         return is_cut
 
-    def cut_prompt(self, request: Request, num_tokens: int) -> None:
+    def _cut_prompt(self, request: Request, num_tokens: int) -> None:
         """Truncate a prefill request's prompt to ``num_tokens`` tokens, leaving the rest to the decode instance.
 
         An EAGLE or MTP draft model computes the last token's KV from the token that is sampled next. To keep that KV right for
@@ -151,9 +151,7 @@ class PrefillPlanner:
             return EMPTY_PLAN
         return StepPlan(prompts=prompts, unwanted=unwanted, started=started, checksums=checksums)
 
-    def finish_request(
-        self, record: Record, blocks: tuple[list[int], ...], *, engine: str, may_share: bool
-    ) -> tuple[bool, dict[str, Any] | None]:
+    def finish_request(self, record: Record, blocks: tuple[list[int], ...], *, engine: str) -> tuple[bool, dict[str, Any] | None]:
         """Return whether vLLM must keep a finished request's blocks, and the ``kv_transfer_params`` of its response."""
         request = record.request
         prefill = record.prefill
@@ -170,8 +168,7 @@ class PrefillPlanner:
             if is_withheld:
                 self.withdraw(record)
                 return True, {"do_remote_prefill": False, "do_remote_decode": False}
-        tokens = request.num_prompt_tokens if prefill.is_cut else 0
-        source = Source(engine, (), prefill.name, tokens=tokens, may_share=may_share, num_outputs=prefill.num_outputs)
+        source = Source(engine, (), prefill.name, num_outputs=prefill.num_outputs)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
         lists_blocks = is_kept and not (request.kv_transfer_params or {}).get(DISCARDS_OUTPUT)
         # With ``n`` above 1, return kv_transfer_params for every sample, because the HTTP response carries those of whichever
@@ -230,7 +227,6 @@ class PrefillPlanner:
             name=prefill.name,
             blocks=() if tables is None else groups.blocks(tables, whole),
             digest=self._compute_digest(record, length),
-            tokens=length if prefill.is_cut else 0,
             adapter=get_adapter(request),
             has_all_tokens=groups.has_all_tokens,
             namespace=Namespace(request.cache_salt or ""),

@@ -2,8 +2,8 @@
 
 Such a rank, as in a model with recurrent states, has a second staging pool in the packed format of the ``reshard`` setting. A
 prefill rank does not know its reader, so it offers each prompt in both pools. The decode rank chooses by the two sizes, and the
-end of one offer withdraws the other. Equal sizes thus keep their direct paths, and still pair with earlier releases. The price is
-a part of the staging memory, and a second set of messages to the sidecar.
+end of one offer withdraws the other. Equal sizes thus keep their direct paths. The price is a part of the staging memory, and a
+second set of messages to the sidecar.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _SECONDARY_FRACTION = 0.25
 
 def divide_staging(settings: Settings, primary: Layout, secondary: Layout) -> tuple[Settings, Settings] | None:
     """Return the settings of a rank's two staging pools, or None if ``settings`` allow only one."""
-    if settings.socket_dir is None or settings.has_listener or settings.most_ranks:
+    if settings.socket_dir is None:
         return None
     secondary_bytes = max(int(settings.staging_bytes * _SECONDARY_FRACTION), MIN_SLOTS * secondary.block_bytes)
     primary_bytes = settings.staging_bytes - secondary_bytes
@@ -55,7 +55,6 @@ class ReshardingAgent(TransferAgent):
         self._secondary = TransferAgent(
             self._settings,
             replace(self._worker, layout=staging.pool_layout, fingerprint=fingerprint, device_path=""),
-            self._shards,
             local_rank=local_rank,
             topology=self._topology,
             device_cache=staging,
@@ -93,7 +92,7 @@ class ReshardingAgent(TransferAgent):
     def begin(self, plan: StepPlan) -> None:
         self._withdraw_unneeded()
         super().begin(plan)
-        # A prefill sidecar applies one decline or renewal to all its pools.
+        # The first agent's declines and renewals go to both pools of each prefill rank.
         self._secondary.begin(replace(plan, declined=(), renewed=()))
 
     def send_first_tokens(self) -> None:
@@ -113,7 +112,7 @@ class ReshardingAgent(TransferAgent):
         resharded = []
         for load in loads:
             sharding = load.source.resharding
-            if sharding is None or sharding.tp_size == self._topology.tp_size or load.in_step:
+            if sharding is None or sharding.tp_size == self._topology.tp_size:
                 unchanged.append(load)
             else:
                 source = replace(load.source, sharding=sharding, dp_rank=RESHARDING_OFFSET + (load.source.dp_rank or 0))

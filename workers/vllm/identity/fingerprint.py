@@ -20,7 +20,6 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.workers.models import rope_of
 from kvferry.workers.vllm.compat.runtime import is_default_quantization
-from kvferry.workers.vllm.topology import Shards
 
 __all__ = ["build_fingerprint", "has_plain_pages", "list_backends"]
 
@@ -32,7 +31,6 @@ def build_fingerprint(
     engine: Any,
     layout: Layout,
     layers: Sequence[Any],
-    parts: Shards = Shards(),  # noqa: B008 (frozen)
     groups: Sequence[Collection[str]] = (),
     extra_traits: Sequence[str] = (),
     backends: Sequence[str] | None = None,
@@ -43,7 +41,6 @@ def build_fingerprint(
         engine: The ``VllmConfig``.
         layout: The layout of this rank's KV cache.
         layers: vLLM's attention layers.
-        parts: The KV head shards in which this rank transfers its cache.
         groups: The layer names of each KV cache group.
         extra_traits: Further phrases for the fingerprint, which describe the KV cache's format.
         backends: The names of the attention backends of all pipeline stages. By default, those of ``layers`` are used.
@@ -55,7 +52,7 @@ def build_fingerprint(
     traits = (
         base.dtype,
         "vLLM's",
-        *_page_traits(layout, layers, parts, groups),
+        *_page_traits(layout, layers, groups),
         *extra_traits,
         *_setting_traits(base, engine, list(dict.fromkeys(backends or list_backends(layers)))),
     )
@@ -113,16 +110,12 @@ def has_plain_pages(layer: Any) -> bool:
     return classify_pages(list_backends([layer])) == {PageKind.PLAIN}
 
 
-def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: Sequence[Collection[str]]) -> Iterator[str]:
+def _page_traits(layout: Layout, layers: Sequence[Any], groups: Sequence[Collection[str]]) -> Iterator[str]:
     # The fingerprint names the CPU instruction set, because it determines how the attention kernels arrange keys in a page.
     yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads
-    # With the ``max_tp_size`` setting, engines of different TP sizes must have equal fingerprints. So record only how many shards
-    # the model's KV heads form, and not which this rank holds. Each hand-off names the shards that it wants.
-    if parts.is_cut:
-        yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
-    elif len(heads) < layout.total_heads:
+    if len(heads) < layout.total_heads:
         # The fingerprint names the rank's heads, because ranks with other heads have different bytes for the same tokens.
         yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
     if layout.layers < layout.total_layers:

@@ -23,9 +23,7 @@ from kvferry.workers.vllm.compat.check import (
     loses_routed_experts,
 )
 from kvferry.workers.vllm.compat.postponing import PostponedRequests
-from kvferry.workers.vllm.compat.runtime import can_repeat_step
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, Request, Step
-from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.features import ADAPTER, Place
 from kvferry.workers.vllm.features.hooks import SchedulerHooks
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
@@ -156,16 +154,14 @@ class SchedulerConnector:
         received = output.finished_recving or ()
         failed = output.failed_recving or ()
         report = output.kv_connector_worker_meta
-        if not (received or failed or report or output.finished_sending or output.invalid_block_ids):
+        if not (received or failed or report or output.finished_sending):
             return
         side = self.side
         side.stop_renewing(received)
         side.drop_provisional(received)
         side.defer_failed_loads(failed)
-        if num_failed := side.count_unfinished(failed) + bool(output.invalid_block_ids):
+        if num_failed := side.count_unfinished(failed):
             self._stats = lost(num_failed)
-        if output.invalid_block_ids:
-            side.evict_failed_split()
         side.release_sent(output.finished_sending or ())
         if isinstance(report, RankReport):
             self._apply_report(report)
@@ -180,11 +176,10 @@ class SchedulerConnector:
 
     def finish_request(self, request: Request, block_ids: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         is_kept, params = self.side.finish_request(request, block_ids)
-        # Tell the router whether this instance sends vLLM's KV checksums to decode instances itself. If not, they travel only in
-        # the prefill response, so the router must wait for that before it sends a decode request. Ranks that serve hand-offs on
-        # their own port (the `listen` setting) cannot send them.
+        # Tell the router that this instance sends vLLM's KV checksums itself, so that a decode request need not wait for the
+        # prefill response.
         if params and self._setup.has_checksums:
-            params["sends_checksums"] = not self._setup.settings.has_listener
+            params["sends_checksums"] = True
         for finish_request in self._hooks.finish_request:
             params = finish_request(request, block_ids) or params
         return is_kept, params
@@ -228,8 +223,6 @@ class SchedulerConnector:
     def _apply_report(self, report: RankReport) -> None:
         side = self.side
         side.store.apply(report.store)
-        if report.tokens and side.splits is not None:
-            side.splits.told(report.tokens)
         # A peer's GPU may still write to the blocks of a failed KV load. Take references on them now, before vLLM frees them
         # after this call, so that no other request gets them.
         self._staging.hold_loads(report.held)
@@ -281,12 +274,9 @@ def _create_side(setup: Setup) -> SchedulerSide:
         report_off(OptionalFeature.KV_LOADS, "this vLLM cannot return the routed experts of external KV")
     side = SchedulerSide(
         engine=engine.kv_transfer_config.engine_id,
-        parts=choose_shards(0, setup.topology.tp_size, setup.settings),
         groups=setup.groups,
         step_tokens=engine.scheduler_config.max_num_batched_tokens,
-        has_store=setup.settings.store_dir is not None,
         has_events=events is not None and events.enable_kv_cache_events,
-        can_wait=not setup.is_staged and can_repeat_step(engine),
         media=MediaHasher(engine),
         adapters=AdapterFiles(engine.lora_config),
         topology=setup.topology,

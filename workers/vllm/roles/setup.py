@@ -68,7 +68,7 @@ def read_setup(engine: VllmConfig, kv_cache_config: KVCacheConfig, *, is_on_gpu:
     cache_groups = read_cache_groups(kv_cache_config)
     settings = settings_of(add_variables(transfer.kv_connector_extra_config, os.environ), topology.num_ranks)
     settings = resolve_device_path(settings, find_direct_obstacle(engine, topology, cache_groups, settings, sibling))
-    require_supported(engine, cache_groups, settings)
+    require_supported(cache_groups, settings)
     if store_obstacle := find_store_obstacle(engine, groups):
         report_off(OptionalFeature.STORE, store_obstacle, is_expected=settings.store_dir is None)
         settings = replace(settings, store_dir=None)

@@ -11,23 +11,25 @@ import logging
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TypeVar
 
 from kvferry.common.priority import go_first
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.control import Empty, OpenRank
+from kvferry.control import RESHARDING_OFFSET, OpenRank
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.types import RequestId
+from kvferry.security.members import configure_member
+from kvferry.transfer.exchange.messages import Action, Fill, Request
 from kvferry.workers.attachment import Attachment, EngineSession
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import Memory
+from kvferry.workers.handoff.sender import new_key
 from kvferry.workers.session.tasks import Tasks
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.sidecar.endpoint import ConnectorEndpoint
 
@@ -35,8 +37,6 @@ __all__ = ["CONCURRENT_SECONDS", "Runtime", "SidecarConnection"]
 
 log = logging.getLogger(__name__)
 
-Q = TypeVar("Q")
-A = TypeVar("A")
 
 # The timeout of a load that starts before its prefill has finished, and so includes the prefill's time. The router normally ends
 # the request sooner.
@@ -53,15 +53,13 @@ class SidecarConnection(EngineSession):
     Args:
         engine: Runs the rank's KV hand-offs.
         connect: Called with each new session. It returns the message channel between ``engine`` and the sidecar.
-        lost: Called when a session ends.
     """
 
-    def __init__(self, engine: HandoffEngine, connect: Callable[[Attachment], Link], lost: Callable[[], None]) -> None:
+    def __init__(self, engine: HandoffEngine, connect: Callable[[Attachment], Link]) -> None:
         super().__init__()
         self.attachment: Attachment | None = None
         self._engine = engine
         self._connect = connect
-        self._lost = lost
         self._lock = threading.Lock()
         self._live: tuple[Attachment, Link] | None = None
         # The sidecar session whose shared memory the engine thread last chose to hold the KV cache. That memory must stay mapped
@@ -123,11 +121,9 @@ class SidecarConnection(EngineSession):
             self._live = attachment, link
         report_on(OptionalFeature.HANDOFFS)
 
-    async def on_lost(self, _: PeerUnavailableError | None) -> None:
+    async def on_lost(self, error: PeerUnavailableError | None) -> None:
         """Drop the lost sidecar session. The engine then moves its KV cache to private memory and prefills prompts itself."""
-        # The parameter `_` is the error that ended the sidecar session, or None. Although it is used, it cannot be renamed,
-        # because this method was public in earlier kvferry releases.
-        if _ is not None:
+        if error is not None:
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
             with self._engine.batch:
@@ -135,7 +131,6 @@ class SidecarConnection(EngineSession):
         with self._lock:
             self._live = None
             is_unused = lost is not None and lost[0] is not self.attachment and lost is not self._offered
-        self._lost()
         if lost is not None and is_unused:
             lost[0].arena.close()
 
@@ -143,7 +138,7 @@ class SidecarConnection(EngineSession):
 class Runtime:
     """Runs a rank's event loop, sidecar connection and hand-off engine, between :meth:`start` and :meth:`close`.
 
-    ``get_load`` serves the GetLoad RPC, and ``lost`` is called when a sidecar session ends.
+    ``get_load`` serves the GetLoad RPC.
     """
 
     def __init__(
@@ -153,14 +148,13 @@ class Runtime:
         rank: OpenRank,
         memory: Memory,
         get_load: rpc.Handler,
-        lost: Callable[[], None],
         direct: DirectPaths | None = None,
     ) -> None:
         self.loop = asyncio.new_event_loop()
         self.tasks = Tasks(self.loop)
-        self.engine = HandoffEngine(rank, memory, worker.layout, self.tasks, direct=direct)
-        self.endpoint = ConnectorEndpoint(settings, rank, [self.engine.list_handlers(), [(api.GET_LOAD, get_load)]])
-        self.connection = SidecarConnection(self.engine, self._connect, lost)
+        self.engine = HandoffEngine(memory, worker.layout, self.tasks, direct=direct)
+        self.endpoint = ConnectorEndpoint(rank, [[(api.GET_LOAD, get_load)]])
+        self.connection = SidecarConnection(self.engine, self._connect)
         self.load_seconds = settings.load_seconds
         self._settings = settings
         self._worker = worker
@@ -189,33 +183,37 @@ class Runtime:
     def has_sidecar(self) -> bool:
         return self.connection.attachment is not None and not self.connection.is_lost
 
-    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
-        """Make an RPC to the prefill instance at ``address``, normally through this rank's sidecar.
+    def notify(self, action: Action, source: Source, ranks: Iterable[int]) -> None:
+        """Tell some ``ranks`` of a prefill instance to free (DECLINE) or keep (RENEW) a prompt's KV, without waiting.
 
-        Without a sidecar, the rank connects to the instance itself, so that it can still tell the instance to free unneeded KV.
+        Any thread may call this. If the message is lost, a rank frees the KV when its ``keep_seconds`` have passed.
         """
-        is_relayed = self.has_sidecar() and not self.endpoint.is_direct
-        return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
+        if self.has_sidecar():
+            self.engine.run(self._post_notices, action, source, ranks)
+        elif action is Action.DECLINE:
+            # Without a sidecar, this rank makes the call with which routers free KV.
+            for address in {source.addresses[rank] for rank in ranks}:
+                self.tasks.submit(self.endpoint.call(address, api.DECLINE, source.name, self.load_seconds))
 
-    def notify(self, method: rpc.Rpc[RequestId, Empty], name: RequestId, addresses: Iterable[str]) -> None:
-        """Tell a prefill instance to free (Decline) or keep (Renew) the KV of the transfer ``name``, without waiting.
-
-        Any thread may call this. If the RPC fails, the prefill instance frees the KV when its ``keep_seconds`` have passed.
-        """
-        for address in addresses:
-            call = self.call(address, method, name, self.load_seconds)
-            self.tasks.submit(call)
+    def _post_notices(self, action: Action, source: Source, ranks: Iterable[int]) -> None:
+        dp_rank = (source.dp_rank or 0) % RESHARDING_OFFSET
+        # A prefill rank's second staging pool has a data-parallel rank of its own.
+        dp_ranks = (dp_rank, RESHARDING_OFFSET + dp_rank) if source.resharding else (dp_rank,)
+        for rank in ranks:
+            for each in dp_ranks:
+                request = Request(source.name, action, rank=rank, dp_rank=each, seconds=self.load_seconds)
+                self.engine.post(Fill(new_key(), ((source.addresses[rank], request),)))
 
     def _connect(self, attachment: Attachment) -> Link:
-        pool_dir = None if self.endpoint.is_direct else self.endpoint.pool_dir
-        return self.engine.connect(attachment, pool_dir, self.call, is_shared=True)
+        assert self.endpoint.pool_dir is not None  # noqa: S101 - the rank registers before it attaches
+        return self.engine.connect(attachment, self.endpoint.pool_dir, is_shared=True)
 
     def _run(self) -> None:
         go_first()
         self.loop.run_forever()
 
     async def _start(self) -> None:
-        await self.endpoint.start()
+        await configure_member(self._settings.mtls_dir)
         await self._attach(self._settings.attach_seconds)
 
     async def _attach(self, seconds: float) -> None:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from kvferry._released.vllm.shards import HeadShards
 from kvferry.bench.handoff.drivers.meter import Meter, Usage, serve_calls
 from kvferry.bench.transfer.child import report_failures
 from kvferry.bench.transfer.memory import Region
@@ -92,9 +91,7 @@ class Rank:
         worker = WorkerInfo(spec.role, "", "bench", "", pool.blocks * pool.block_tokens, pool, _FINGERPRINT)
         rank = layout.tp_rank
         size = layout.tp_size
-        self._agent = TransferAgent(
-            settings, worker, HeadShards(rank, size), local_rank=rank, topology=Topology(rank, size), device_cache=self._cache
-        )
+        self._agent = TransferAgent(settings, worker, local_rank=rank, topology=Topology(rank, size), device_cache=self._cache)
         self._agent.start()
         if (session := self._agent.connection.select_session()) is None:
             raise RuntimeError("the rank could not attach to its sidecar")

@@ -5,7 +5,6 @@ import logging
 import signal
 import socket
 import struct
-import threading
 import time
 from collections import Counter
 from dataclasses import replace
@@ -16,6 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from kvferry.cli.checks import network
 from kvferry.config import PathPolicy
 from kvferry.control import Empty, OpenRank, Piece, Receive
 from kvferry.errors import ProtocolError, StaleGrantError
@@ -25,6 +25,7 @@ from kvferry.kvstore.daemon.monitoring.exporter import Exporter
 from kvferry.kvstore.daemon.rpc import connector
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.handoff import encode_pool
+from kvferry.router.fleet.stalled_links import StalledLinks
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, _get_decoder, encode_frames
 from kvferry.transfer.exchange.marks import Marks
@@ -32,11 +33,10 @@ from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import StartTls, encode
 from kvferry.types import Role
-from kvferry.workers.attachment import Attachment
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from tests.fakes.transfer_engine import TICKET
-from tests.kvstore.daemon.cluster import BLOCKS, call, cluster_in, hand_off
+from tests.kvstore.daemon.cluster import BLOCKS, call, cluster_in, hand_off, offer, wait_for_release
 from tests.support.daemons import Control, Worker, all_free, eventually, processes, worker_info
 from tests.workers.vllm.handoff.device_ranks import CACHE, DeviceRank
 
@@ -204,40 +204,54 @@ async def test_handoff_reports_are_bounded_and_a_reused_request_id_starts_a_new_
         await table.get_handoff("r", None)
 
 
-async def test_handoff_requests_fall_back_to_grpc_while_the_peers_data_port_is_unreachable(engines, rpcs, caplog, monkeypatch):
-    monkeypatch.setattr(peers, "_RELEASED_SECONDS", 0.01)
-    is_probing = asyncio.Event()
-    is_reachable = asyncio.Event()
+async def test_unreachable_data_port_fails_loads_and_is_named_until_it_opens(cluster, engines, monkeypatch):
+    monkeypatch.setattr(peers, "_RETRY_SECONDS", 0.01)
+    prefill, decode = engines
+    [(agent, _)] = decode
     call_rpc = peers.Peers.call_rpc
 
     async def locate_elsewhere(self, address, method, *arguments):
-        if method is api.LOCATE_CHANNEL and rpcs["HandOver"]:
-            is_probing.set()
-            await is_reachable.wait()
-        elif method is api.LOCATE_CHANNEL:
-            return f"p@127.0.0.1:{port}"
+        if method is api.LOCATE_CHANNEL:
+            return f"p@{closed}"
         return await call_rpc(self, address, method, *arguments)
 
-    monkeypatch.setattr(peers.Peers, "call_rpc", locate_elsewhere)
-    with socket.socket() as unreachable:
+    async def is_named():
+        return any(node.unreachable_peers for node in await cluster.directory.nodes())
+
+    async def is_forgotten():
+        return not await is_named()
+
+    with socket.socket() as unreachable, monkeypatch.context() as firewall:
         unreachable.bind(("127.0.0.1", 0))
-        port = unreachable.getsockname()[1]
-        await hand_off(*engines, "first")
-    await is_probing.wait()
-    await hand_off(*engines, "while the next attempt hangs")
-    assert rpcs["HandOver"] == 2
-    assert caplog.text.count("data port is unreachable") == 1
-    is_reachable.set()
+        closed = f"127.0.0.1:{unreachable.getsockname()[1]}"
+        firewall.setattr(peers.Peers, "call_rpc", locate_elsewhere)
+        for name in ("first", "second"):
+            agent.load([Load(name, offer(prefill, name), BLOCKS, 0)])
+            assert not await wait_for_load(agent)
+            await wait_for_release(prefill)
+        await eventually(is_named, "the fault is announced", 60)
+        [warning] = StalledLinks(await cluster.directory.nodes()).list_warnings()
+        row = await asyncio.to_thread(network.directory, cluster.target)
+        assert f"d cannot reach the data port {closed}" in warning
+        assert f"d cannot reach the data port {closed}" in row.why
+    await eventually(is_forgotten, "the fault has ended", 60)
+    await hand_off(prefill, decode)
 
-    async def uses_channel():
-        before = rpcs["HandOver"]
-        await hand_off(*engines, f"r{before}")
-        return rpcs["HandOver"] == before
 
-    await eventually(uses_channel, "the channel is used", 60)
+async def test_decode_ranks_renew_and_decline_over_the_channel(cluster, rpcs):
+    prefill = await cluster.engine("p", 4, keep_seconds=3600)
+    decode = await cluster.engine("d", 2)
+    await hand_off(prefill, decode, "first")
+    rpcs.clear()
+    source = offer(prefill, "unwanted")
+    for agent, _ in decode:
+        agent.begin(StepPlan(renewed=(source,)))
+        agent.begin(StepPlan(declined=(source,)))
+    await wait_for_release(prefill)
+    assert not rpcs
 
 
-async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unreachable(engines, rpcs, caplog, monkeypatch):
+async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unreachable(engines, caplog, monkeypatch):
     call_rpc = peers.Peers.call_rpc
 
     async def locate_predecessor_once(self, address, method, *arguments):
@@ -251,8 +265,7 @@ async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unrea
         predecessors = [f"p@127.0.0.1:{closed.getsockname()[1]}"]
         await hand_off(*engines)
     assert not predecessors
-    assert rpcs["HandOver"] == 0
-    assert "data port is unreachable" not in caplog.text
+    assert "is unreachable" not in caplog.text
 
 
 async def test_peer_that_sends_an_invalid_frame_is_disconnected_without_affecting_other_handoffs(cluster, engines):
@@ -327,8 +340,9 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
     for invalid in (None, *INVALID_FRAMES):
         agent.load([Load("r", source, BLOCKS, 0)])
         async with await accepted.get() as peer:
-            number = (await peer.receive())["id"]
-            peer.send(invalid or m.Answer(number, promised=(3,)))
+            while "grant" not in (request := await peer.receive()):
+                pass  # The previous load's decline comes first.
+            peer.send(invalid or m.Answer(request["id"], promised=(3,)))
             assert not await wait_for_load(agent)
             assert await peer.receive() is None
     await hand_off(*engines)
@@ -364,7 +378,7 @@ async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypa
 
 async def test_invalid_messages_of_a_rank_close_only_its_channel(cluster, engines, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.attachment.sockets._PAUSE_SECONDS", 0)
-    pools = await call(f"unix:{tmp_path}/p/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 1, 1, 1, False, 1, 1))
+    pools = await call(f"unix:{tmp_path}/p/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 1, 1, False, 1, 1))
     pool_dir = tmp_path / "p" / pools.transfer
     marks = Marks()
     worker = await cluster.stack.enter_async_context(Worker(pool_dir, replace(worker_info(layout=CACHE), target="")))
@@ -405,9 +419,8 @@ def test_error_whose_message_is_long_and_invalid_unicode_can_be_encoded_and_deco
     assert isinstance(_get_decoder(m.FromRank).decode(encode_frames([message])[4:]).error, ProtocolError)
 
 
-@pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
-async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_requests(cluster, listen):
-    prefill, decode = [await cluster.engine(name, 1, listen=listen) for name in "pd"]
+async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_requests(cluster):
+    prefill, decode = [await cluster.engine(name, 1) for name in "pd"]
     p = prefill[0][0]
     d = decode[0][0]
     sessions = [agent.connection.attachment for agent in (p, d)]
@@ -418,7 +431,7 @@ async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_re
             p.begin(StepPlan((Prompt(request, name, (BLOCKS,), namespace=salt),)))
             p.end()
             d.load([Load(request, Source("engine", (p.address,), name), BLOCKS, 0)])
-            assert await wait_for_load(d) or listen.startswith("localhost"), (field, number)
+            assert await wait_for_load(d), (field, number)
             p.begin(StepPlan(unwanted=(request,)))
 
             async def is_released(request=request):
@@ -429,32 +442,6 @@ async def test_invalid_or_oversized_request_ids_and_salts_do_not_affect_other_re
     assert sessions == [agent.connection.select_session() for agent in (p, d)]
     for node in (cluster.p, cluster.d):
         assert not (await call(node.control, api.GET_STATUS, Empty())).holdings
-
-
-async def test_kv_load_fails_if_prefill_aborts_before_its_send_request_reaches_the_sidecar(cluster, monkeypatch):
-    [(p, _)] = await cluster.engine("p", 1, listen="localhost:0")
-    [(d, _)] = await cluster.engine("d", 1)
-    is_pushing = threading.Event()
-    is_released = asyncio.Event()
-    push = Attachment.push
-    release = Attachment.release
-
-    async def push_late(*arguments):
-        is_pushing.set()
-        await is_released.wait()
-        return await push(*arguments)
-
-    async def release_first(*arguments):
-        await release(*arguments)
-        is_released.set()
-
-    monkeypatch.setattr(Attachment, "push", push_late)
-    monkeypatch.setattr(Attachment, "release", release_first)
-    p.begin(StepPlan((Prompt("r", "r", (BLOCKS,)),)))  # Its layers never arrive.
-    d.load([Load("r", Source("engine", (p.address,), "r", early=True), BLOCKS, 0)])
-    assert await asyncio.to_thread(is_pushing.wait, 60)
-    p.begin(StepPlan(unwanted=("r",)))
-    assert not await wait_for_load(d)
 
 
 @pytest.mark.slow

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -12,13 +10,13 @@ import numpy as np
 import pytest
 
 from kvferry.config import PathPolicy
-from kvferry.control import AwaitGrant, PushOpen, Receive
-from kvferry.errors import CancelledByCallerError, DeadlineExceededError, MemoryUnavailableError, ProtocolError
+from kvferry.control import PushOpen, Receive
+from kvferry.errors import MemoryUnavailableError, ProtocolError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
-from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec import api
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, prefill_owner
 from tests.support.daemons import LAYOUT, LocalDaemon, Worker, all_free, directory_server, eventually, worker_info
@@ -39,9 +37,14 @@ class Ends:
     decode: Worker
     daemon: LocalDaemon
 
-    def receive(self, blocks: tuple[BlockId, ...] = TARGET, cached: int = 0, seconds: float = 10.0) -> AsyncIterator[Ticket]:
-        wanted = Receive(R, len(blocks) * POOL.block_tokens, blocks, cached, seconds)
-        return rpc.stream(self.decode._channel, api.RECEIVE, wanted, None, "d")
+    def receive(self, blocks: tuple[BlockId, ...] = TARGET, cached: int = 0, name: str = R) -> Ticket:
+        node = self.daemon.node
+        grant = node.holds.receive(Receive(RequestId(name), len(blocks) * POOL.block_tokens, blocks, cached, 10.0))
+        store = node.state.generation.store
+        return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
+
+    async def wait_for(self, ticket: Ticket) -> None:
+        await self.daemon.node.incoming.await_grant(ticket.grant.grant, ticket.grant.epoch)
 
 
 @pytest.fixture
@@ -65,61 +68,22 @@ async def test_handoff_writes_only_the_uncached_destination_blocks_that_the_deco
     ends.prefill.fill(SOURCE, seed=1)
     ends.decode.arena.array[:] = 255
     before = ends.decode.pages().copy()
-    async with aclosing(ends.receive(cached=POOL.block_tokens)) as tickets:  # type: ignore[type-var]
-        ticket = await anext(tickets)
-        opening = PushOpen(1, prefill_owner(R), ticket, SOURCE)
-        ends.prefill.doorbell.ring(1, 0, POOL.layers, 0, 12, Kind.PAGES)
-        ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
-        await ends.prefill.call(api.PUSH, opening)
-        with pytest.raises(StopAsyncIteration):
-            await anext(tickets)
+    ticket = ends.receive(cached=POOL.block_tokens)
+    ends.prefill.doorbell.ring(1, 0, POOL.layers, 0, 12, Kind.PAGES)
+    ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
+    await ends.prefill.call(api.PUSH, PushOpen(1, prefill_owner(R), ticket, SOURCE))
+    await ends.wait_for(ticket)
+    await ends.decode.release(decode_owner(R))
     expected = before
     expected[:, :, TARGET[1:]] = ends.prefill.pages()[:, :, SOURCE[1:]]
     assert np.array_equal(ends.decode.pages().view(np.uint8), expected.view(np.uint8)), "the first block was there already"
     await eventually(lambda: all_free(ends.daemon), "free")
 
 
-async def test_await_layers_reports_the_number_of_complete_layers_as_they_arrive(ends: Ends) -> None:
-    tickets = ends.receive(cached=POOL.block_tokens)
-    ticket = await anext(tickets)
-    wanted = AwaitGrant(ticket.grant.grant, ticket.grant.epoch)
-    counts = rpc.stream(ends.decode._channel, api.AWAIT_LAYERS, wanted, None, "d")
-    pushing = asyncio.ensure_future(ends.prefill.call(api.PUSH, PushOpen(1, prefill_owner(R), ticket, SOURCE)))
-    for layer in range(POOL.layers - 1):
-        ends.prefill.doorbell.ring(1, layer, 1, 0, 12, Kind.PAGES)
-        assert await anext(counts) == layer + 1
-    ends.prefill.doorbell.ring(1, POOL.layers - 1, 1, 0, 12, Kind.PAGES)
-    with pytest.raises(StopAsyncIteration):
-        await anext(counts)
-    ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
-    await pushing
-    with pytest.raises(StopAsyncIteration):
-        await anext(tickets)
-    late = rpc.stream(ends.decode._channel, api.AWAIT_LAYERS, wanted, None, "d")
-    with pytest.raises(StopAsyncIteration):
-        await anext(late)
-
-
-async def test_receive_rpc_raises_the_matching_error_when_its_transfer_is_cancelled_or_times_out(ends: Ends) -> None:
-    tickets = ends.receive()
-    await anext(tickets)
-    waiting = asyncio.ensure_future(anext(tickets))
-    await ends.decode.release(decode_owner(R))
-    with pytest.raises(CancelledByCallerError):
-        await waiting
-    assert await all_free(ends.daemon)
-    late = ends.receive(seconds=0.1)
-    await anext(late)
-    with pytest.raises(DeadlineExceededError):
-        await anext(late)
-
-
 async def test_destination_blocks_of_a_pending_transfer_are_refused_for_a_second_transfer(ends: Ends) -> None:
-    tickets = ends.receive()
-    await anext(tickets)
-    wanted = Receive(RequestId("other"), POOL.block_tokens, TARGET[:1], 0, 10.0)
+    ends.receive()
     with pytest.raises(ProtocolError, match="block 8"):
-        await anext(rpc.stream(ends.decode._channel, api.RECEIVE, wanted, None, "d"))
+        ends.receive(TARGET[:1], name="other")
     with pytest.raises(ProtocolError, match="the engine manages block allocation"):
         await ends.daemon.open_grant("router's", 4)
 
@@ -128,9 +92,8 @@ async def test_destination_blocks_of_a_pending_transfer_are_refused_for_a_second
 async def test_duplicate_or_out_of_range_destination_blocks_are_refused_even_if_the_prompt_is_fully_cached(
     ends: Ends, blocks: tuple[int, int]
 ) -> None:
-    tickets = ends.receive(tuple(map(BlockId, blocks)), cached=POOL.block_tokens)
     with pytest.raises(ProtocolError, match="a block twice, or one outside the pool"):
-        await anext(tickets)
+        ends.receive(tuple(map(BlockId, blocks)), cached=POOL.block_tokens)
     assert await all_free(ends.daemon)
 
 

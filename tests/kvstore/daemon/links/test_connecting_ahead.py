@@ -133,7 +133,7 @@ async def test_prefill_sidecar_connects_8_ranks_to_144_decode_ranks_with_at_most
         await sidecar.ready(directory)
         info = replace(worker_info(Role.PREFILL, layout=LAYOUT, fingerprint=FINGERPRINT), target="")
         for rank in range(8):
-            request = OpenRank("vllm", 0, rank, 1, 1, wants_store=False, dp_rank=rank)
+            request = OpenRank("vllm", 0, rank, 1, wants_store=False, dp_rank=rank)
             pools = await call(f"unix:{sidecar.socket_dir}/control.sock", api.OPEN_RANK, request)
             await stack.enter_async_context(Worker(sidecar.socket_dir / pools.transfer, info))
         max_threads = 0

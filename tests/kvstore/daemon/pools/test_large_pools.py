@@ -190,7 +190,7 @@ async def test_pools_use_the_numa_node_of_their_gpu_and_a_shared_store_uses_all_
         placed.clear()
         for rank, address in enumerate(gpus):
             first = rank - rank % num_store_ranks
-            opening = OpenRank("vllm", rank, rank, 4, 1, True, 1, 0, num_store_ranks, first, pci_address=address)
+            opening = OpenRank("vllm", rank, rank, 4, True, 1, 0, num_store_ranks, first, pci_address=address)
             opening = replace(opening, is_store_block_major=True)
             pools = await request_pool(config.socket_dir, api.OPEN_RANK, opening)
             async with Worker(config.socket_dir / pools.transfer, replace(ENGINE, layout=layout, pci_address=address)):
@@ -227,7 +227,7 @@ async def test_each_ranks_part_of_a_shared_store_is_on_its_numa_node(tmp_path, m
 
     monkeypatch.setattr(os, "posix_fallocate", record)
     config = DaemonConfig(socket_dir=tmp_path / "s", store_bytes=2 * MIB, pool_bytes=4096)
-    ranks = [OpenRank("vllm", rank, rank, 4, 1, True, num_store_ranks=4, pci_address=node) for rank, node in enumerate(gpu_nodes)]
+    ranks = [OpenRank("vllm", rank, rank, 4, True, num_store_ranks=4, pci_address=node) for rank, node in enumerate(gpu_nodes)]
     requests = [replace(each, **fields) for each in ranks if each.pci_address != "-"]
     async with serve(config):
         await asyncio.gather(*(request_pool(config.socket_dir, api.OPEN_RANK, each) for each in requests))

@@ -108,7 +108,14 @@ async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_pat
 
 
 @pytest.mark.slow
-async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path):
+async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path, monkeypatch):
+    wire = api.OPEN_RANK.request
+
+    def write_with_one_shard(request):
+        """Add the removed field 5, without which the sidecar that writes the disk refuses a rank."""
+        return wire.message.FromString(wire.write(request).SerializeToString() + b"\x28\x01")
+
+    monkeypatch.setattr(api, "OPEN_RANK", replace(api.OPEN_RANK, request=replace(wire, write=write_with_one_shard)))
     within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
     flags = (
         f"--store-bytes={STORE_BYTES}",

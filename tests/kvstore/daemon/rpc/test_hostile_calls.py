@@ -192,7 +192,7 @@ async def calls_that_are_none(world: Scene) -> None:
         with pytest.raises(grpc.aio.AioRpcError):
             await call(bytes(5 << 20))
     world.wrong(Port.CONTROL, Refusal.INCOMPLETE)
-    others = [rpc.path for rpc in RPCS if rpc.service not in (api.OPEN_GRANT.service, api.HAND_OVER.service)]
+    others = [rpc.path for rpc in RPCS if rpc.service not in (api.OPEN_GRANT.service, api.DECLINE.service)]
     for path in [*others, "/kvferry.v1.DaemonService/Nothing"]:
         call = world.target.channel().unary_unary(path)
         with pytest.raises(grpc.aio.AioRpcError) as refused:

@@ -14,11 +14,10 @@ from typing import Any
 import httpx
 import pytest
 
-from kvferry.config import Placement, SharePrompts
+from kvferry.config import Placement
 from kvferry.errors import ChecksumMismatchError, ProtocolError, Stage, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.proto.codec import api
-from kvferry.router.backends.vllm import overlap
 from kvferry.types import NodeAddress, Path
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.vllm import (
@@ -235,48 +234,6 @@ async def test_decode_is_dispatched_during_prefill() -> None:
         router.prefill[0].hold.set()
         assert [event["text"] for event in stream_events(await asked)] == ANSWER.split(" ")
         assert (router.prefill[0].computed, router.decode[0].fetched) == (4, 4)
-
-
-async def shared(router: VllmCluster) -> list[bool]:
-    """Whether each server that is asked for the next prompt may leave a part to the other."""
-    before = {server.url: len(server.asked) for server in (*router.prefill, *router.decode)}
-    for server in router.prefill:
-        server.hold = asyncio.Event()
-    asked = asyncio.create_task(router.ask())
-
-    def servers() -> list[FakeVllm]:
-        return [server for server in (*router.prefill, *router.decode) if len(server.asked) > before[server.url]]
-
-    await eventually(lambda: len(servers()) == 2, "both are asked")
-    told = [server.asked[-1].body["kv_transfer_params"] for server in servers()]
-    for server in router.prefill:
-        assert server.hold is not None
-        server.hold.set()
-    assert (await asked).json()["text"] == ANSWER
-    assert told[0]["transfer_id"] == told[1]["transfer_id"]
-    return [params.get("may_share", False) for params in told]
-
-
-async def test_sharing_prefill_work_with_decode_is_opt_in_and_needs_an_idle_decode_instance(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async with concurrent_cluster(share_prompts=SharePrompts.IDLE) as router:
-        assert await shared(router) == [False, False], "they take no time"
-        monkeypatch.setattr(overlap, "_MIN_SPLIT_SECONDS", 0.0)
-        assert await shared(router) == [True, True]
-        for server in router.decode:
-            server.hold = asyncio.Event()
-        busy = [asyncio.create_task(router.ask()) for _ in router.decode]
-        await eventually(lambda: all(len(server.asked) > 4 for server in router.decode), "both are busy")
-        waiting = asyncio.create_task(shared(router))
-        await eventually(lambda: waiting.done() or sum(len(server.asked) for server in router.decode) == 11, "asked")
-        for server in router.decode:
-            assert server.hold is not None
-            server.hold.set()
-        assert await waiting == [False, False], "they have answers to give"
-        await asyncio.gather(*busy)
-    async with concurrent_cluster() as router:
-        assert await shared(router) == [False, False]
 
 
 @pytest.mark.parametrize("end", ["refused", "fails", "breaks", "moved", "not kept"])

@@ -12,7 +12,6 @@ PLACE = {
     "remote_port": 1,
     "remote_other_ranks": [],
     "tp_size": 1,
-    "shares_prompts": True,
 }
 RESPONSE = {**PLACE, "remote_request_id": "r", "remote_block_ids": [3]}
 
@@ -79,21 +78,9 @@ def test_decode_requests_dispatched_during_prefill_reserve_at_most_half_of_the_f
     fleet.scheduler.report_engine_load("d0", 0, 0, capacity)
     for _ in range(2):
         flights = [fleet.place(8000) for _ in range(5)]
-        assert sum(overlap.reserve(each, overlap.plan(each, "t", 0), usage) for each in flights) == expected
+        assert sum(overlap.reserve(each, usage) for each in flights) == expected
         for flight in flights:
             overlap.release(flight)
-
-
-@pytest.mark.parametrize("obstacle", [None, "off", "short", "unsupported", "busy prefill", "busy decode"])
-def test_decode_instance_shares_the_prefill_work_only_for_a_long_prompt_when_both_instances_are_idle(obstacle):
-    fleet = Fleet("p0 d0")
-    overlap = create_overlap(RESPONSE | {"shares_prompts": obstacle != "unsupported"}, splits_prefill=obstacle != "off")
-    if obstacle == "busy prefill":
-        fleet.place()
-    if obstacle == "busy decode":
-        fleet.place().prefill_done(0)
-    plan = overlap.plan(fleet.place(100 if obstacle == "short" else 8000), "t", 0)
-    assert plan.params["may_share"] == (obstacle is None)
 
 
 def test_router_predicts_kv_transfer_params_only_after_a_prefill_instance_repeats_its_address():
@@ -107,7 +94,7 @@ def test_router_predicts_kv_transfer_params_only_after_a_prefill_instance_repeat
     assert is_at(params, {**RESPONSE, "remote_port": 2})
     assert not is_at(params, RESPONSE)
     transfer = {"do_remote_prefill": True, "do_remote_decode": False, "transfer_id": "mine", "remote_request_id": "mine"}
-    assert params == {**PLACE, "remote_port": 2, **transfer, "may_share": False, "remote_prefill_cached_tokens": 0}
+    assert params == {**PLACE, "remote_port": 2, **transfer, "remote_prefill_cached_tokens": 0}
     overlap.forget("a")
     assert overlap.predict_params("a", "mine") is None
 

@@ -1,4 +1,4 @@
-"""Hand-off calls keep gRPC's deadlines, routes, streams and cancellation on the framed socket."""
+"""Hand-off calls keep gRPC's deadlines, streams and cancellation on the framed socket."""
 
 import asyncio
 from contextlib import aclosing, asynccontextmanager, closing
@@ -6,7 +6,7 @@ from contextlib import aclosing, asynccontextmanager, closing
 import pytest
 
 from kvferry import errors
-from kvferry.control import HandOver, Receive
+from kvferry.control import Empty, PushOpen
 from kvferry.handoff import DataEndpoint, Grant, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
@@ -21,25 +21,27 @@ TICKET = Ticket(
 
 
 @asynccontextmanager
-async def connected(directory):
-    """Yield a channel, and a queue of what its handlers see."""
+async def connected(directory, endings=()):
+    """Yield a channel, and a queue of what its handlers see. Each stream ends as the next of ``endings`` says."""
+    endings = iter(endings)
     seen = asyncio.Queue()
 
     async def stall(_, call):
-        seen.put_nowait((call.route, call.remaining_seconds()))
+        seen.put_nowait(call.remaining_seconds())
         try:
             await asyncio.Event().wait()
         finally:
             seen.put_nowait("cancelled")
 
-    async def receive(request, call):
-        yield TICKET
-        if request.request == "fails":
+    async def stream(request, call):
+        ending = next(endings)
+        yield ()
+        if ending == "fails":
             raise errors.StaleGrantError("revoked")
-        if request.request == "stalls":
+        if ending == "stalls":
             await stall(request, call)
 
-    async with serve_framed(directory, [(api.HAND_OVER, stall), (api.RECEIVE, receive)]):
+    async with serve_framed(directory, [(api.PUSH, stall), (api.AWAIT_EVICTIONS, stream)]):
         channel = await FramedChannel.connect(directory)
         with closing(channel.transport):
             yield channel, seen
@@ -48,30 +50,29 @@ async def connected(directory):
 async def test_handoff_rpc_over_the_local_socket_honors_deadline_concurrency_limit_and_cancellation(tmp_path, monkeypatch):
     monkeypatch.setattr(places, "_MAX_PER_CALLER", 1)
     async with connected(tmp_path) as (channel, seen):
-        call = asyncio.create_task(channel.call(api.HAND_OVER, HandOver("r", TICKET), 600, "peer", "prefill:1"))
-        route, seconds = await seen.get()
-        assert (route, 500 < seconds < 600) == ("prefill:1", True)
+        call = asyncio.create_task(channel.call(api.PUSH, PushOpen(1, "r", TICKET), 600, "peer"))
+        assert 500 < await seen.get() < 600
         with pytest.raises(errors.OverloadedError):
-            await channel.call(api.HAND_OVER, HandOver("s", TICKET), 600, "peer")
+            await channel.call(api.PUSH, PushOpen(2, "s", TICKET), 600, "peer")
         call.cancel()
         assert await seen.get() == "cancelled"
 
 
 async def test_streaming_rpc_to_the_sidecar_ends_cleanly_only_if_its_handler_completes(tmp_path):
-    async with connected(tmp_path) as (channel, seen):
+    async with connected(tmp_path, ["completes", "fails", "stalls", "stalls"]) as (channel, seen):
 
-        async def open_grant(name):
-            tickets = channel.stream(api.RECEIVE, Receive(name, 4, (0,), 0, 60), "sidecar")
-            assert await anext(tickets) == TICKET
-            return tickets
+        async def open_stream():
+            responses = channel.stream(api.AWAIT_EVICTIONS, Empty(), "sidecar")
+            assert await anext(responses) == ()
+            return responses
 
-        assert await anext(await open_grant("completes"), None) is None
+        assert await anext(await open_stream(), None) is None
         with pytest.raises(errors.StaleGrantError):
-            await anext(await open_grant("fails"))
-        async with aclosing(await open_grant("stalls")):
-            assert await seen.get() == ("", None)
+            await anext(await open_stream())
+        async with aclosing(await open_stream()):
+            assert await seen.get() is None
         assert await seen.get() == "cancelled"
-        stalled = await open_grant("stalls")
+        stalled = await open_stream()
     with pytest.raises(errors.PeerUnavailableError):
         await anext(stalled)
 
@@ -79,8 +80,8 @@ async def test_streaming_rpc_to_the_sidecar_ends_cleanly_only_if_its_handler_com
 async def test_invalid_rpc_over_the_unix_socket_fails_without_closing_the_connection(tmp_path, monkeypatch):
     assert await FramedChannel.try_connect(tmp_path) is None
     async with connected(tmp_path) as (channel, _):
-        monkeypatch.setattr(framed._Context, "encode", lambda *_: framed._CONTEXT.pack(1, 0, 1) + b"7")
+        monkeypatch.setattr(framed._Context, "encode", lambda *_: framed._CONTEXT.pack(1, 1) + b"7")
         with pytest.raises(errors.ProtocolError, match="context"):
-            await channel.call(api.HAND_OVER, HandOver("r", TICKET), 60, "peer")
+            await channel.call(api.PUSH, PushOpen(1, "r", TICKET), 60, "peer")
         with pytest.raises(errors.ProtocolError, match="does not serve"):
             await channel.call(api.RELEASE, "owner", 60, "peer")

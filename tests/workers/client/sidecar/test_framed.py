@@ -5,7 +5,7 @@ import pytest
 
 from kvferry import errors
 from kvferry.control import Extend, Lease
-from kvferry.proto.codec import api, framed, rpc
+from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel, serve_framed
 from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.workers.attachment import SidecarChannel
@@ -64,11 +64,6 @@ async def test_one_way_call_runs_in_order_without_a_response(tmp_path):
             channel.post(api.LEASE, Lease("posted", ()))
             await channel.call(api.LEASE, Lease("called", ()), 60, "pool")
     assert (owners, len(responses)) == (["posted", "called"], 1)
-
-
-def test_method_numbers_on_the_wire_equal_those_of_the_earlier_release():
-    released = ["Lease", "Reserve", "Commit", "Release", "Receive", "Push", "HandOver", "Pull"]
-    assert [framed._METHODS[tag].method for tag in range(len(released))] == released
 
 
 async def test_sidecar_channel_falls_back_to_grpc_for_methods_that_the_framed_protocol_lacks(tmp_path):

@@ -8,7 +8,6 @@ import numpy as np
 
 from kvferry.layout import Axis
 from kvferry.types import Role
-from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.handoff.params import Source
@@ -32,11 +31,10 @@ class DeviceRank:
         self.kv = memory.view(np.uint32).reshape(layout.pool_shape).swapaxes(0, layout.order.index(Axis.LAYER))
         self.device = device or EmulatedDevice([memory], 0.002, 0.001)
         settings = Settings(daemon.socket_dir, staging_bytes=num_slots * layout.block_bytes, **settings)
-        shards = choose_shards(layout.tp_rank, layout.tp_size, settings)
-        self.cache = DeviceCache(self.device, memory, shards.layout(layout), settings)
+        self.cache = DeviceCache(self.device, memory, layout, settings)
         info = replace(worker_info(role, layout=self.cache.pool_layout), target="")
         info = replace(info, fingerprint=fingerprint or info.fingerprint)
-        self.agent = TransferAgent(settings, info, shards, device_cache=self.cache)
+        self.agent = TransferAgent(settings, info, device_cache=self.cache)
         self.sent = set()
         self.received = set()
         self.failed = set()

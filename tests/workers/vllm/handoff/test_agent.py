@@ -12,20 +12,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvferry._released.vllm.shards import assign_shards
-from kvferry._released.vllm.split_scheduler import SplitQuery
-from kvferry.config import PathPolicy
-from kvferry.control import HandOver
-from kvferry.errors import DeadlineExceededError, PeerUnavailableError, StaleGrantError
-from kvferry.handoff import HandoffReport
+from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.control import Empty
+from kvferry.errors import PeerUnavailableError, StaleGrantError
+from kvferry.kvstore.daemon.main import serve
+from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.proto.codec import api, rpc
+from kvferry.transfer.exchange.messages import Action, Answer
 from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
-from tests.fakes.transfer_engine import TICKET
 from tests.kvstore.daemon.cluster import ORDER
 from tests.support.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
 
@@ -33,18 +32,29 @@ R = RequestId("r")
 HEADS = 4
 
 
-async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_still_write_to_them(tmp_path: Path) -> None:
+@pytest.fixture
+async def intercept(tmp_path, monkeypatch):
+    """Yield a function that starts a prefill sidecar, whose requests go to a given function, and returns its address."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(respond):
+            def submit(_, request, ticket, reply):
+                respond(request, reply)
+                return lambda: None
+
+            monkeypatch.setattr(ConnectorService, "_submit", submit)
+            config = DaemonConfig(node="mock", socket_dir=tmp_path / "mock", directory="", pool_bytes=64 << 10)
+            return (await stack.enter_async_context(serve(config))).control
+
+        yield start
+
+
+async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_still_write_to_them(
+    tmp_path: Path, intercept
+) -> None:
     """It would go on to write there when it wakes."""
     asked = asyncio.Event()
-
-    async def hand_over(_: HandOver, __: rpc.Call) -> HandoffReport:
-        asked.set()
-        await asyncio.Event().wait()
-        raise AssertionError
-
-    server = await rpc.new_server([[(api.HAND_OVER, hand_over)]])
-    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
-    await server.start()
+    source = Source("engine", (await intercept(lambda *_: asked.set()),), R)
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
         agent = TransferAgent(Settings(pair.target.socket_dir), info)
@@ -74,7 +84,6 @@ async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_stil
         finally:
             pair.target.process.send_signal(signal.SIGCONT)
             await asyncio.to_thread(agent.close)
-            await server.stop(0)
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
@@ -87,22 +96,18 @@ async def test_failed_kv_load_keeps_its_blocks_while_a_frozen_sidecar_could_stil
     ],
 )
 async def test_decode_delays_recomputing_after_a_prefill_crash_or_abort_so_that_the_router_can_abort_the_request(
-    tmp_path: Path, monkeypatch, error: Exception, is_early: bool, is_aborted: bool
+    tmp_path: Path, monkeypatch, intercept, error: Exception, is_early: bool, is_aborted: bool
 ) -> None:
     for name in ("_CRASH_GRACE_SECONDS", "_ABORT_GRACE_SECONDS"):  # An abort must end the wait.
         monkeypatch.setattr(f"kvferry.workers.vllm.handoff.loads.{name}", 3600 if is_aborted else 0.1)
     declined = asyncio.Event()
 
-    async def hand_over(*_):
-        raise error
+    def refuse(request, reply):
+        if request.action is Action.DECLINE:
+            declined.set()
+        reply(Answer(error=error))
 
-    async def decline(*_):
-        declined.set()
-        await hand_over()
-
-    server = await rpc.new_server([[(api.HAND_OVER, hand_over), (api.DECLINE, decline)]])
-    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R, early=is_early)
-    await server.start()
+    source = Source("engine", (await intercept(refuse),), R, early=is_early)
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
         agent = TransferAgent(Settings(pair.target.socket_dir), info)
@@ -116,18 +121,13 @@ async def test_decode_delays_recomputing_after_a_prefill_crash_or_abort_so_that_
             assert finished.failed == (set() if is_aborted else {R})
         finally:
             await asyncio.to_thread(agent.close)
-            await server.stop(0)
 
 
-@pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
-@pytest.mark.parametrize("how", ["declined", "timed out"])
-async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the_prefill_ran(
-    tmp_path: Path, how: str, listen: str
-) -> None:
+async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the_prefill_ran(tmp_path: Path) -> None:
     """The decode instance may find all of it in its cache, or lose its client."""
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target="")
-        agent = TransferAgent(Settings(pair.source.socket_dir, listen=listen), info)
+        agent = TransferAgent(Settings(pair.source.socket_dir), info)
         await asyncio.to_thread(agent.start)
         agent.connection.use(agent.connection.select_session())
         channel = rpc.connect(agent.address)
@@ -136,11 +136,7 @@ async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the
             agent.begin(StepPlan((Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),)),)))
             agent.end()
             await rpc.call(channel, api.AWAIT_START, "other", 30.0, "engine")
-            if how == "declined":
-                await rpc.call(channel, api.DECLINE, name, 30.0, "engine")
-            else:
-                with pytest.raises(DeadlineExceededError):
-                    await rpc.call(channel, api.HAND_OVER, HandOver(name, TICKET, early=True), 0.5, "engine")
+            await rpc.call(channel, api.DECLINE, name, 30.0, "engine")
             with pytest.raises(StaleGrantError):
                 await rpc.call(channel, api.AWAIT_START, name, 30.0, "engine")
             agent.begin(StepPlan((Prompt(R, name, ((BlockId(1),),)),)))
@@ -155,17 +151,15 @@ async def test_prefill_frees_a_prompts_blocks_if_decode_declined_them_before_the
             await asyncio.to_thread(agent.close)
 
 
-async def test_idle_decode_engine_waits_until_a_kv_load_ends_or_it_learns_where_the_remote_prefill_stops(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_decode_engine_without_a_sidecar_ends_its_wait_and_frees_the_prefills_kv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
-    told = asyncio.Event()
+    declined = asyncio.Queue()
 
-    async def await_prompt(_: RequestId, __: rpc.Call) -> int:
-        await told.wait()
-        return 12
+    async def decline(name: RequestId, _: rpc.Call) -> Empty:
+        declined.put_nowait(name)
+        return Empty()
 
-    server = await rpc.new_server([[(api.AWAIT_PROMPT, await_prompt)]])
+    server = await rpc.new_server([[(api.DECLINE, decline)]])
     source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
     await server.start()
     agent = TransferAgent(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
@@ -173,15 +167,10 @@ async def test_idle_decode_engine_waits_until_a_kv_load_ends_or_it_learns_where_
     try:
         async with asyncio.timeout(30.0):
             await asyncio.to_thread(agent.wait_for_loads)  # there is none to wait for
-            agent.query_split_points([SplitQuery(R, source)])
-            waiting = asyncio.create_task(asyncio.to_thread(agent.wait_for_loads))
-            assert not (await asyncio.wait([waiting], timeout=0.1))[0]
-            told.set()
-            await waiting
-            assert agent.take_split_points() == {R: 12}
             agent.load([Load(R, source, (BlockId(3),), 0)])
             await asyncio.to_thread(agent.wait_for_loads)
-            assert agent.take_finished([]).failed == {R}, "there is no daemon"
+            assert agent.take_finished([]).failed == {R}
+            assert await declined.get() == R
     finally:
         await asyncio.to_thread(agent.close)
         await server.stop(0)
@@ -192,7 +181,6 @@ async def test_kv_is_handed_off_between_engines_of_different_tp_sizes(senders: i
     """Each rank has its heads, whichever ranks had them before; and nobody keeps blocks."""
     draw = np.random.default_rng(1)
     blocks = (BlockId(7), BlockId(2), BlockId(4))
-    most = max(senders, receivers)
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
 
         async def rank_of(kind: str, rank: int, ranks: int) -> tuple[TransferAgent, np.ndarray]:
@@ -202,8 +190,7 @@ async def test_kv_is_handed_off_between_engines_of_different_tp_sizes(senders: i
             stack.push_async_callback(daemon.close)
             daemons.append(daemon)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
-            parts = assign_shards(rank, ranks, most)
-            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=whole), target=""))
             stack.push_async_callback(asyncio.to_thread, agent.close)
             await asyncio.to_thread(agent.start)
             attachment = agent.connection.select_session()
@@ -245,9 +232,8 @@ async def test_kv_load_from_a_rank_that_holds_different_heads_fails(tmp_path: Pa
     async with processes(tmp_path) as pair:
         agents = []
         for rank, daemon in enumerate((pair.source, pair.target)):
-            parts = assign_shards(rank, 2, 2)
-            layout = parts.layout(replace(LAYOUT, heads=HEADS // 2, blocks=9, order=ORDER, tp_rank=rank, tp_size=2))
-            agents.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
+            layout = replace(LAYOUT, heads=HEADS // 2, blocks=9, order=ORDER, tp_rank=rank, tp_size=2)
+            agents.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target="")))
         try:
             for agent in agents:
                 await asyncio.to_thread(agent.start)
@@ -279,9 +265,8 @@ async def test_kv_load_fails_if_one_prefill_rank_lacks_its_shard_and_the_other_r
             daemon = LocalDaemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
-            parts = assign_shards(rank, ranks, 2)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
-            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=whole), target=""))
             stack.push_async_callback(asyncio.to_thread, agent.close)
             await asyncio.to_thread(agent.start)
             agent.connection.use(agent.connection.select_session())

@@ -19,8 +19,6 @@ OBSTACLES = {
     "reshard": {"reshard": True},
     "context parallelism": {"topology": Topology(tp_size=2, dcp_size=2)},
     "pipeline parallelism": {"topology": Topology(pp_size=2), "groups": (FULL, WINDOW)},
-    "max_tp_size": {"max_tp_size": 2},
-    "listen": {"listen": "127.0.0.1:7000"},
     "HiSparse": {"groups": (CacheGroup(Group(16), {}, 8, is_on_host=True),), "reshard": True},
     "store_dir": {"store_dir": "/run/store"},
     "NixlConnector": {"sibling": "NixlConnector"},

@@ -138,10 +138,9 @@ async def test_kv_loads_whose_prefill_is_still_queued_hold_no_staging_slots(star
     await d.poll("queued").until_received("queued")
 
 
-@pytest.mark.parametrize("max_tp_size", [0, 2])
-async def test_engines_that_prefill_for_each_other_in_opposite_orders_do_not_deadlock(start, max_tp_size):
-    single = [await start(4, most_ranks=max_tp_size)]
-    sharded = [await start(4, replace(CACHE, heads=2, tp_size=2, tp_rank=rank), most_ranks=max_tp_size) for rank in range(2)]
+async def test_engines_that_prefill_for_each_other_in_opposite_orders_do_not_deadlock(start):
+    single = [await start(4)]
+    sharded = [await start(4, replace(CACHE, heads=2, tp_size=2, tp_rank=rank)) for rank in range(2)]
     directions = {"a": (single, sharded), "b": (sharded, single)}
     for name, (senders, receivers) in directions.items():
         for rank, first in itertools.product(senders, (0, 5, 10)):

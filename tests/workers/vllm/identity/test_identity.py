@@ -225,8 +225,8 @@ def test_weights_are_not_read_while_the_engine_sleeps(worker):
 
 
 def test_connector_settings_accept_padded_paths_duration_units_and_numbers_as_strings():
-    settings = settings_of({"socket_dir": " /run/a ", "load_seconds": "2m", "max_tp_size": "4", "weight_version": 0})
-    assert (str(settings.socket_dir), settings.load_seconds, settings.most_ranks, settings.weight_version) == (
+    settings = settings_of({"socket_dir": " /run/a ", "load_seconds": "2m", "staging_bytes": "4", "weight_version": 0})
+    assert (str(settings.socket_dir), settings.load_seconds, settings.staging_bytes, settings.weight_version) == (
         "/run/a",
         120,
         4,
@@ -234,7 +234,7 @@ def test_connector_settings_accept_padded_paths_duration_units_and_numbers_as_st
     )
 
 
-@pytest.mark.parametrize("wrong", [{"load_seconds": -1}, {"keep_seconds": True}, {"most_ranks": 1.5}, {"weight_version": []}])
+@pytest.mark.parametrize("wrong", [{"load_seconds": -1}, {"keep_seconds": True}, {"staging_bytes": -1}, {"weight_version": []}])
 def test_error_for_an_invalid_value_names_the_setting(wrong):
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         settings_of({"socket_dir": "/run/a", **wrong})

@@ -105,7 +105,7 @@ async def measure(model, order, nbytes):
         async with serve(DaemonConfig(socket_dir=Path(folder), pool_bytes=4096, store_bytes=store_bytes)):
             share = Share(layout, layout.tp_size)
             size = layout.tp_size
-            opening = OpenRank("vllm", layout.tp_rank, layout.tp_rank, size, 1, True, num_store_ranks=size)
+            opening = OpenRank("vllm", layout.tp_rank, layout.tp_rank, size, True, num_store_ranks=size)
             directory = Path(folder, (await request_pool(Path(folder), api.OPEN_RANK, opening)).store)
             info = replace(worker_info(Role.STORE, share.pool_layout), target="engine", engine_id="bench")
             store = RankStore(directory, info, share, asyncio.get_running_loop(), threading.Lock(), copier)
