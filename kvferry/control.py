@@ -269,7 +269,6 @@ class OpenRank:
         store_obstacle: Why the engine cannot use a store, if it cannot.
         pci_address: The address of the rank's GPU, whose NUMA node its pools prefer.
         is_store_block_major: Whether every rank accesses all of the shared store pool, instead of a part of its own.
-        supports_growth: Whether the rank accesses only backed memory, so that its store need not have all of it yet.
     """
 
     kind: str
@@ -284,7 +283,6 @@ class OpenRank:
     store_obstacle: str = ""
     pci_address: str = ""
     is_store_block_major: bool = False
-    supports_growth: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,7 +314,6 @@ class OpenPool:
     """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``.
 
     A store pool can be shared by ``num_ranks`` ranks, which all pass the number of the first rank. With 0, it is not shared.
-    ``supports_growth`` is as in :class:`OpenRank`.
     """
 
     purpose: PoolPurpose
@@ -324,7 +321,6 @@ class OpenPool:
     rank: int
     min_bytes: int = 0
     num_ranks: int = 0
-    supports_growth: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,8 +337,7 @@ class OpenedPool:
 class Lease:
     """Holds the longest available prefix of ``keys``. ``source`` is the gRPC target of a pool to read missing blocks from.
 
-    If ``keys`` are a hybrid model's tail, ``after`` is the last key of its prefix. With ``whole_value``, the only key is the head
-    of a value, and the sidecar holds the other blocks too if all are in memory.
+    If ``keys`` are a hybrid model's tail, ``after`` is the last key of its prefix.
 
     If the keys are hashes of ``names``, ``shard_salts`` has the salt with which each of :attr:`WorkerInfo.shards` hashed those.
     With ``skip_objects``, the sidecar does not look for missing blocks in the object store.
@@ -354,7 +349,6 @@ class Lease:
     source: str = ""
     retention_seconds: float = 0.0
     after: BlockKey | None = None
-    whole_value: bool = False
     names: tuple[str, ...] = ()
     shard_salts: tuple[str, ...] = ()
     key_salt: str = ""
@@ -391,8 +385,6 @@ class Attached:
 
     ``attachment`` is the sequence number of the attachment within this daemon incarnation. The memory socket echoes it.
     In a shared pool, ``membership`` names the engine's holds for as long as any of its workers stays attached.
-    ``batches_values`` says that the pool reads and writes many values in one call, and ``frames_removals`` that its framed
-    socket carries RemoveValues.
     """
 
     address: NodeAddress
@@ -400,8 +392,6 @@ class Attached:
     arena_bytes: int
     attachment: int
     membership: int = 0
-    batches_values: bool = False
-    frames_removals: bool = False
 
 
 @dataclass(frozen=True, slots=True)

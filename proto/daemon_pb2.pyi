@@ -1087,7 +1087,6 @@ class OpenPoolRequest(_message.Message):
     RANK_FIELD_NUMBER: _builtins.int
     MIN_BYTES_FIELD_NUMBER: _builtins.int
     NUM_RANKS_FIELD_NUMBER: _builtins.int
-    SUPPORTS_GROWTH_FIELD_NUMBER: _builtins.int
     purpose: Global___PoolPurpose.ValueType
     local_rank: _builtins.int
     """The client's index among those that share this sidecar."""
@@ -1096,8 +1095,6 @@ class OpenPoolRequest(_message.Message):
     """The size to which a weights pool grows at the next Attach. Growing empties it."""
     num_ranks: _builtins.int
     """Number of ranks that share this store pool, which gets --store-bytes for each. They all name the first. 0 means 1."""
-    supports_growth: _builtins.bool
-    """The caller accesses only memory that the sidecar has reserved, so the store need not have all of it yet."""
     def __init__(
         self,
         *,
@@ -1106,11 +1103,10 @@ class OpenPoolRequest(_message.Message):
         rank: _builtins.int = ...,
         min_bytes: _builtins.int = ...,
         num_ranks: _builtins.int = ...,
-        supports_growth: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank", "supports_growth", b"supports_growth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1160,7 +1156,6 @@ class LeaseRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    WHOLE_VALUE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     SHARD_SALTS_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
@@ -1173,8 +1168,6 @@ class LeaseRequest(_message.Message):
     """As in AcquireRequest."""
     after: _builtins.bytes
     """If the keys are a hybrid model's tail, the last key of its prefix."""
-    whole_value: _builtins.bool
-    """The only key is the head of a value. If all of that value is in memory, hold all of its blocks."""
     key_salt: _builtins.str
     """The extra key with which a client hashes prompts."""
     skip_objects: _builtins.bool
@@ -1196,7 +1189,6 @@ class LeaseRequest(_message.Message):
         source: _builtins.str = ...,
         retention_seconds: _builtins.float = ...,
         after: _builtins.bytes = ...,
-        whole_value: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         shard_salts: _abc.Iterable[_builtins.str] | None = ...,
         key_salt: _builtins.str = ...,
@@ -1204,7 +1196,7 @@ class LeaseRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key_salt", b"key_salt", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "skip_objects", b"skip_objects", "source", b"source", "whole_value", b"whole_value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key_salt", b"key_salt", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "skip_objects", b"skip_objects", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1407,7 +1399,6 @@ class OpenRankRequest(_message.Message):
     STORE_OBSTACLE_FIELD_NUMBER: _builtins.int
     PCI_ADDRESS_FIELD_NUMBER: _builtins.int
     IS_STORE_BLOCK_MAJOR_FIELD_NUMBER: _builtins.int
-    SUPPORTS_GROWTH_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -1428,8 +1419,6 @@ class OpenRankRequest(_message.Message):
     """The address of the rank's GPU, such as 0000:1b:00.0. The rank's pools prefer the memory of its NUMA node."""
     is_store_block_major: _builtins.bool
     """Every rank accesses all of the shared store pool, as with MLA, instead of a part of its own."""
-    supports_growth: _builtins.bool
-    """The caller accesses only memory that the sidecar has reserved, so the store need not have all of it yet."""
     def __init__(
         self,
         *,
@@ -1445,11 +1434,10 @@ class OpenRankRequest(_message.Message):
         store_obstacle: _builtins.str = ...,
         pci_address: _builtins.str = ...,
         is_store_block_major: _builtins.bool = ...,
-        supports_growth: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "supports_growth", b"supports_growth", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3158,17 +3146,11 @@ class AttachResponse(_message.Message):
     ARENA_BYTES_FIELD_NUMBER: _builtins.int
     ATTACHMENT_FIELD_NUMBER: _builtins.int
     MEMBERSHIP_FIELD_NUMBER: _builtins.int
-    BATCHES_VALUES_FIELD_NUMBER: _builtins.int
-    FRAMES_REMOVALS_FIELD_NUMBER: _builtins.int
     arena_bytes: _builtins.int
     attachment: _builtins.int
     """The session's sequence number in this incarnation. The memory socket echoes it."""
     membership: _builtins.int
     """With an engine_id, the number that names the engine's holds for as long as any of its workers stays attached."""
-    batches_values: _builtins.bool
-    """The pool serves LeaseValues and the other batch calls. Its framed socket carries them, ProbeBlocks and DeleteBlocks."""
-    frames_removals: _builtins.bool
-    """The pool's framed socket carries RemoveValues."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -3181,12 +3163,10 @@ class AttachResponse(_message.Message):
         arena_bytes: _builtins.int = ...,
         attachment: _builtins.int = ...,
         membership: _builtins.int = ...,
-        batches_values: _builtins.bool = ...,
-        frames_removals: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "batches_values", b"batches_values", "frames_removals", b"frames_removals", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -84,7 +84,6 @@ class SidecarChannel:
     _grpc: grpc.aio.Channel
     _framed: FramedChannel | None
     _peer: str
-    _batches_values: bool = False
 
     async def call(self, method: rpc.Rpc[Any, R], request: object, seconds: float) -> R:
         if framed := self._get_framed(method):
@@ -115,7 +114,7 @@ class SidecarChannel:
         await self._grpc.close()
 
     def _get_framed(self, method: rpc.Rpc[Any, Any]) -> FramedChannel | None:
-        return self._framed if has_tag(method, batches_values=self._batches_values) else None
+        return self._framed if has_tag(method) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +137,7 @@ class Attachment:
     calls: SidecarChannel = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "calls", SidecarChannel(self.channel, self.framed, self.daemon, self.attached.batches_values))
+        object.__setattr__(self, "calls", SidecarChannel(self.channel, self.framed, self.daemon))
 
     @property
     def daemon(self) -> str:
@@ -356,7 +355,7 @@ async def keep_attached(
         detached: Called when a session has ended and its channel is closed. Reconnection waits until it returns.
         locate: Called with ``socket_dir`` before each attempt. Returns the directory of the pool to attach to.
         wants_framed: Make RPCs to a store pool over kvferry's faster Unix socket protocol instead of gRPC. RPCs to a hand-off
-            pool always use that protocol if the sidecar supports it.
+            pool always use that protocol.
 
     Raises:
         KvferryError: The sidecar rejected the worker permanently, for example because its pool is too small.

@@ -55,12 +55,11 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 _SOCKET_NAME = "calls.sock"
-# The tags are part of the released protocol: never change or reuse one. A peer disconnects at a tag that it does not know.
+# A peer disconnects at a tag that it does not know.
 _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2: api.COMMIT, 3: api.RELEASE}
 _HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {5: api.PUSH}
-# Only a sidecar that can share a store pool serves these methods on the framed socket.
+# An attachment calls these by gRPC, except for ProbeBlocks. The index of a vLLM store has its own connection for them.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
-# Only a sidecar that reports ``batches_values`` serves these.
 _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
     12: api.LEASE_VALUES,
     13: api.RESERVE_VALUES,
@@ -68,13 +67,12 @@ _BATCH_METHODS: dict[int, rpc.Rpc[Any, Any]] = {
     16: api.DELETE_VALUES,
     18: api.AWAIT_HOLDERS,
 }
-# Only a sidecar that reports ``frames_removals`` serves this, and only a BlockingChannel calls it.
+# Only a BlockingChannel calls this.
 _REMOVAL_METHODS: dict[int, rpc.Rpc[Any, Any]] = {17: api.REMOVE_VALUES}
 _DELETE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {15: api.DELETE_BLOCKS}
 # Calls of these methods carry a timeout and metadata, and can be cancelled.
 _CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS | _DELETE_METHODS
 _METHODS = _STORE_METHODS | _BATCH_METHODS | _REMOVAL_METHODS | _CONTEXT_METHODS
-_VALUE_METHODS = frozenset(each.method for each in (*_BATCH_METHODS.values(), api.DELETE_BLOCKS, api.PROBE_BLOCKS))
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
 _HEADER_BYTES = _HEADER.size
@@ -98,10 +96,10 @@ _RESULT = int(_Tag.RESULT)
 _NO_SIGNAL = int(socket.MSG_NOSIGNAL)
 
 
-def has_tag(method: rpc.Rpc[Any, Any], *, batches_values: bool = False) -> bool:
-    """Return whether the framed socket can carry ``method`` in every release, or in those that report ``batches_values``."""
-    if method.method in _VALUE_METHODS:
-        return batches_values
+def has_tag(method: rpc.Rpc[Any, Any]) -> bool:
+    """Return whether an attachment calls ``method`` over the framed socket."""
+    if method is api.PROBE_BLOCKS:
+        return True
     tag = _TAGS.get(method.method)
     return tag is not None and tag not in _INDEX_METHODS and tag not in _REMOVAL_METHODS
 

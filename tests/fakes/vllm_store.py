@@ -85,7 +85,7 @@ class StoreEngine:
             share = rank.share
             tp_size = rank.share.layout.tp_size
             opening = OpenRank("vllm", number, number, tp_size, True, len(self._ranks) // tp_size)
-            opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index, supports_growth=True)
+            opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index)
             pools = await request_pool(self._socket_dir, api.OPEN_RANK, opening)
             info = replace(
                 worker_info(Role.STORE, share.pool_layout, fingerprint=rank.fingerprint), target="engine", engine_id=engine_id

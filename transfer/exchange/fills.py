@@ -313,7 +313,7 @@ class FillTable:
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
         # If the decode rank fell back from GPU-to-GPU transfers to host memory, add its reason to the transfer reports. The
-        # prefill sidecar writes those reports, but does not receive the reason if it runs an older kvferry version.
+        # prefill sidecar writes those reports, and may have left it out.
         if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

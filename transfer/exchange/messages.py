@@ -482,7 +482,6 @@ class Exposed(Message, frozen=True, tag=19):
         view: The index of this set of arrays. An ordinary cache has only view 0.
         group: The KV cache group whose block table addresses the arrays.
         layout: The layout of the arrays as JSON. It is not needed for view 0, which has the layout of the rank's pool.
-        shares_timings: Whether the rank accepts :class:`Timings`.
     """
 
     token: int
@@ -492,7 +491,6 @@ class Exposed(Message, frozen=True, tag=19):
     view: Count = 0
     group: Count = 0
     layout: str = ""
-    shares_timings: bool = False
 
 
 class Resident(Message, frozen=True, tag=20):
@@ -534,10 +532,7 @@ class Timing(Struct, frozen=True):
 
 
 class Timings(Message, frozen=True, tag=22):
-    """The results of a decode rank's trials of paths, which its sidecar forwards to other ranks.
-
-    Earlier releases reject this message. A rank thus sends it only after the sidecar has answered its Exposed with an empty one.
-    """
+    """The results of a decode rank's trials of paths, which its sidecar forwards to other ranks."""
 
     timings: tuple[Timing, ...] = ()
 

@@ -145,7 +145,7 @@ def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Tic
 def _count_missing(offer: Offer, request: Request) -> Sequence[int]:
     """Return the number of trailing blocks that the decode rank lacks in each KV cache group.
 
-    Peers that run kvferry 0.1 send only the total, from which the counts are then inferred.
+    A request without a count for each group has only the total, from which the counts are then inferred.
     """
     lengths = offer.lengths
     total = request.num_blocks - request.num_cached

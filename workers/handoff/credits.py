@@ -143,7 +143,7 @@ class BlockCredits:
         self._bounds = list(accumulate(request.num_missing or (self._num_left,), initial=request.num_cached))
         self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
         # The receiver requests KV in batches, each with a list of destination blocks. Between Python clients, that list starts at
-        # the batch's first block instead of the prompt's, because senders that run earlier kvferry releases expect that.
+        # the batch's first block instead of the prompt's. That needs equal block sizes, which they always have.
         self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
         self._end = len(blocks)  # Only a head ends earlier.

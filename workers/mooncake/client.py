@@ -129,7 +129,7 @@ class MooncakeClient(Client):
             self._prune_leases()
             kept = sorted(self._read_at, key=self._read_at.__getitem__)[-MAX_KEPT:]
         channels = self._get_channels(changes=False)
-        if channels is not None and channels.attachment.attached.frames_removals:
+        if channels is not None:
             with BlockingCalls(channels, self._namespace, _CLEAR_SECONDS) as calls:
                 return calls.remove_all(self._marker, kept), False
         work = partial(self._values.remove_all, self._marker, kept)

@@ -82,13 +82,10 @@ class KvferryStorage(HiCacheStorage):
         config = self._config
         num_ranks = count_host_ranks(self._config)
         self._share = share = share_host_pool(config, _KV, mem_pool_host, num_ranks) or share_by_rank(config)
-        self._num_joint_ranks = share.num_ranks
         spec = self._format.build_whole_spec(share)
         is_whole = share.num_ranks > 1 or spec != self._format.build_spec(config.tp_rank, config.tp_size)
         self._client = self._connect(spec, self._format.list_shards(share) if is_whole else None)
         try:
-            if is_whole and not self._client.can_write_parts(timeout=_ATTACH_SECONDS):
-                self._use_earlier_format()
             self._client.lookup_blocks([], timeout=_ATTACH_SECONDS)
         except (PeerUnavailableError, DeadlineExceededError) as error:
             self._report(str(error))
@@ -100,7 +97,7 @@ class KvferryStorage(HiCacheStorage):
             return
         require_core(Place.HYBRID_STORE)
         name = str(host_pool_name)
-        self._extras[name] = ExtraPool(self._client, self._config, name, host_pool, self._num_joint_ranks, self._draft)
+        self._extras[name] = ExtraPool(self._client, self._config, name, host_pool, self._share.num_ranks, self._draft)
         self._floats[name] = FloatPages(host_pool, get_kv_cache_dtype())
 
     def exists(self, key: str) -> bool:
@@ -162,23 +159,6 @@ class KvferryStorage(HiCacheStorage):
         raise NotImplementedError("SGLang does not use this method with interface_v1")
 
     get = set = batch_get = batch_set = _refuse_legacy_call
-
-    def _use_earlier_format(self) -> None:
-        """Reconnect in an older storage format, because the sidecar is too old to let several ranks write parts of one block.
-
-        Each rank then stores its KV in its own pool in the sidecar. Ranks with the same MLA latent still share a pool, if the
-        sidecar supports that.
-        """
-        config = self._config
-        self._num_joint_ranks = 1
-        if getattr(config, "rank_replicated", False) and self._share.num_ranks > 1:
-            self._client.close()
-            self._client = self._connect(self._format.build_spec(config.tp_rank - self._share.index, config.tp_size))
-            if self._client.shares_store(timeout=_ATTACH_SECONDS):
-                return
-        self._client.close()
-        self._share = share_by_rank(config)
-        self._client = self._connect(self._format.build_whole_spec(self._share))
 
     def _connect(self, spec: KVSpec, shards: Sequence[KVSpec] | None = None) -> PartClient:
         config = self._config

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvferry.common.protocol.digest import CHECKS_PROCESSOR, Field, with_field, without_processor
+from kvferry.common.protocol.digest import Field, with_field
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.common.protocol.withdrawals import extend_weights
@@ -337,9 +337,6 @@ class SchedulerSide:
         load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
         digest = self._compute_digest(record, transferred - self._groups.num_held_back)
         num_cached = load.there * self._groups.block_tokens
-        is_unchecked = bool(self._media.identify_processor(request)) and not request.kv_transfer_params.get(CHECKS_PROCESSOR)
-        if is_unchecked:
-            digest = without_processor(digest)
         adapter = get_adapter(request)
         ends = self._groups.find_ends(transferred)
         planned = Load(
@@ -357,9 +354,6 @@ class SchedulerSide:
             num_tokens=tokens,
         )
         self._loads.append(planned)
-        # A prefill instance before 0.8 may have processed the media differently, so its KV serves this request alone.
-        if is_unchecked:
-            _isolate(record)
         if num_provisional := self._groups.count_provisional():
             record.num_final = end - num_provisional
 
@@ -447,10 +441,7 @@ class SchedulerSide:
         # Store the output's KV for aborted requests too, because the API server aborts a request when it finds a stop string.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
-        is_kept, params = self._prefill_planner.finish_request(record, blocks, engine=self._engine)
-        if params and self._media.has_processor:
-            params[CHECKS_PROCESSOR] = True
-        return is_kept, params
+        return self._prefill_planner.finish_request(record, blocks, engine=self._engine)
 
     def release_sent(self, requests: Iterable[str]) -> None:
         """Forget the requests whose hand-offs have ended, and release the blocks that the connector kept allocated for them."""

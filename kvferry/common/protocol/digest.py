@@ -1,10 +1,7 @@
 """The hand-off digest, which a decode instance sends so that the prefill instance can check that its KV fits. Pure.
 
 It consists of 16-byte fields in the order of :class:`Field`. A field of zeros means "nothing special", and trailing fields of
-zeros are omitted. A text prompt on checkpoint weights therefore has the token field alone, which is all that release 0.1 sends.
-
-Releases before 0.8 ignore the processor field in a prefill instance's digest, but refuse it in a decode instance's. A decode
-instance therefore sends it only if its ``kv_transfer_params`` have :data:`CHECKS_PROCESSOR`, and only then is it compared.
+zeros are omitted. A text prompt on checkpoint weights therefore has the token field alone.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ from typing import NamedTuple
 
 __all__ = ["Field", "Mismatch", "find_mismatch", "hash_values", "with_field"]
 
-CHECKS_PROCESSOR = "checks_processor"
 
 _FIELD_BYTES = 16
 _DEFAULT = bytes(_FIELD_BYTES)
@@ -65,11 +61,6 @@ def with_field(digest: bytes, field: Field, value: str | None) -> bytes:
     return digest[:start].ljust(start, b"\0") + content + digest[start + _FIELD_BYTES :]
 
 
-def without_processor(digest: bytes) -> bytes:
-    """Return ``digest`` as a prefill instance before 0.8 accepts it."""
-    return digest[: Field.PROCESSOR * _FIELD_BYTES]
-
-
 def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
     """Return why KV computed for the digest ``prefill`` does not fit a request with the digest ``decode``, or None if it fits."""
     if prefill == decode and len(decode) <= _MAX_BYTES and _UNKNOWN not in decode:
@@ -78,8 +69,6 @@ def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
     for field, (subject, hint) in _EXPLANATIONS.items():
         ours = _read(prefill, field)
         theirs = _read(decode, field)
-        if field is Field.PROCESSOR and theirs == _DEFAULT:
-            continue
         if _UNKNOWN in (ours, theirs):
             return Mismatch(f"the {'prefill' if ours == _UNKNOWN else 'decode'} instance cannot identify its {subject}", hint)
         if ours != theirs:

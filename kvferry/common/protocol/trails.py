@@ -161,7 +161,7 @@ class Computation(Struct, frozen=True, omit_defaults=True):
         settings: The instance's other settings that affect this request, such as ``tool parser``. These cannot be adopted.
         has_stale_kv: Earlier weights computed a part of the request's KV, so computing it again would change the output.
         versions: What users call each of the weights with which this instance has computed the request so far, oldest first.
-        processor: Identifies the processor of the prompt's media. It is empty without media, and from releases before 0.8.
+        processor: Identifies the processor of the prompt's media. It is empty without media.
     """
 
     weights: str = ""

@@ -118,7 +118,6 @@ class PoolOpener:
                         rank=request.rank,
                         num_ranks=request.num_ranks or 1,
                         nodes=nodes,
-                        may_grow=request.supports_growth,
                     )
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
@@ -180,7 +179,6 @@ class PoolOpener:
                     num_ranks=request.num_store_ranks or 1,
                     nodes=store_nodes,
                     is_only=is_only,
-                    may_grow=request.supports_growth,
                 )
                 self.shared_stores[PoolId(Purpose.STORE, request.local_rank).name] = store.name
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
@@ -204,7 +202,7 @@ class PoolOpener:
             raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
 
     async def _ensure_store(
-        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], may_grow: bool, is_only: bool = False
+        self, pool_id: PoolId, *, rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], is_only: bool = False
     ) -> BasePool:
         """Return the KV store pool that ``num_ranks`` ranks share. If needed, create it with their combined memory and disks.
 
@@ -212,9 +210,6 @@ class PoolOpener:
 
         ``num_ranks`` can be too low, because vLLM does not always report how many engines share the sidecar. So that no disk goes
         unused, a sidecar's only store pool (``is_only``) also takes the existing disk directories of higher local ranks.
-
-        Engines of release 0.7 and earlier prefault or pin the whole store. Without ``may_grow``, it therefore has all its memory
-        when this returns.
         """
         if self.bucket is not None:
             await self.bucket.wait_for_start()
@@ -227,10 +222,7 @@ class PoolOpener:
             disk_dirs += takewhile(Path.is_dir, further)
         is_new = pool_id not in self.pools
         try:
-            pool = await self.ensure(PoolSpec(pool_id, config, disk_dirs, nodes, is_sparse=may_grow))
-            if pool.growth is not None and not may_grow:
-                with self.progress.track(pool_id):
-                    await pool.growth.complete(lambda _: self.progress.report(pool_id, f"allocating {pool.address}"))
+            pool = await self.ensure(PoolSpec(pool_id, config, disk_dirs, nodes, is_sparse=True))
         # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
         except MemoryUnavailableError as error:
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")

@@ -17,7 +17,7 @@ from kvferry.common.supervisor import restarting
 from kvferry.common.values import format_size
 from kvferry.common.waiting import wait_for_event
 from kvferry.config import DaemonConfig
-from kvferry.errors import KvferryError, MemoryUnavailableError, Stage, Where
+from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.blocks.backing import ArenaBacking
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -28,7 +28,6 @@ log = logging.getLogger(__name__)
 
 _MIN_RETRY_SECONDS = 0.5
 _MAX_RETRY_SECONDS = 30.0
-_PROGRESS_SECONDS = 0.5
 
 
 class Growth:
@@ -55,7 +54,6 @@ class Growth:
         self._num_refusals = 0  # The store's count when it last got blocks.
         self._obstacle: Room | None = None
         self._wakeup = asyncio.Event()
-        self._is_settled = asyncio.Event()
         self._stepping = asyncio.Lock()
 
     @property
@@ -91,22 +89,6 @@ class Growth:
         self._num_refusals = 0
         self._publish()
         self._wakeup.set()
-
-    async def complete(self, on_progress: Callable[[int], None]) -> None:
-        """Wait until the whole arena has memory, and report the bytes reserved meanwhile. Raises MemoryUnavailableError."""
-        if self._obstacle is not None:
-            await self._step()
-        self._wakeup.set()
-        while not self._is_settled.is_set():
-            on_progress(self._stripes.count_bytes(self._reserved))
-            await wait_for_event(self._is_settled, _PROGRESS_SECONDS)
-        if self._obstacle is not None:
-            raise MemoryUnavailableError(
-                "an engine or client of release 0.7 or earlier needs the whole store",
-                where=Where(stage=Stage.ATTACH),
-                why=self._describe_stop(self._obstacle),
-                hint="Upgrade it, or restart the sidecar with a smaller --pool-bytes.",
-            )
 
     @restarting("the store's growth")
     async def run(self) -> None:
@@ -186,10 +168,6 @@ class Growth:
         warning = self.explain()
         self._obstacle = obstacle
         self._publish()
-        if obstacle is not None or self._is_complete:
-            self._is_settled.set()
-        else:
-            self._is_settled.clear()
         if obstacle is not None and not was_stopped:
             log.log(logging.WARNING if self.explain() else logging.INFO, "%s", self._describe_stop(obstacle))
         if self._is_complete:

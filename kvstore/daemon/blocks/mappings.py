@@ -25,8 +25,8 @@ class Mappings:
     A worker holds a file lock on the shared memory for as long as it can access it. The sidecar takes the first lock before it
     passes the file descriptor on, and the worker replaces that lock with one that identifies its engine.
 
-    Workers of earlier releases do not replace it, so their engine is unknown. Such a lock counts for every engine that was
-    waiting for a descriptor when it was taken.
+    Until then, its engine is unknown, so the first lock counts for every engine that was waiting for a descriptor when it was
+    taken.
     """
 
     def __init__(self) -> None:

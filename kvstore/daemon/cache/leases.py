@@ -91,12 +91,6 @@ class Leases:
         if not self.gate.clear(keys, request.namespace):
             return self._refuse_dead(keys[0])
         checked = self.gate.order.version, store.position
-        header = self._read_header(store.find(keys)[0]) if request.whole_value and len(keys) == 1 else None
-        if header is not None and header.count_blocks(store.layout.block_bytes) <= store.layout.blocks:
-            chain = header.list_keys(keys[0], store.layout.block_bytes)
-            if store.count_prefix(chain) == len(chain):
-                request = replace(request, keys=chain)
-                keys = chain
         self._count_lookup(request.owner, keys)
         if len(keys) > store.available:
             keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
@@ -127,11 +121,6 @@ class Leases:
         # restore, another task responds, and call_soon would come before it.
         outcome = request.owner, request.namespace, request.keys, held.restored, self.state.clock.now() - started
         asyncio.get_running_loop().call_later(0, self.lookups.answered, *outcome)
-        if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
-            # The client is reading a value (a byte string stored under a key), and another client has just overwritten it. The
-            # blocks after the first belong to the old version. Return only the first block, whose header lets the reader derive
-            # the keys of the new version's blocks.
-            return held.blocks[:1]
         return held.blocks
 
     async def acquire(self, request: Acquire) -> Acquired:
@@ -205,13 +194,13 @@ class Leases:
         The sidecar may have missed the value's deletion. So this releases ``held``, the blocks acquired for the read, and raises
         OverloadedError to make the client retry. Reads of KV are never refused.
 
-        Older clients do not say whether they are reading a value, so the first held block is also checked for a value's header.
+        A request does not say whether it reads a value, so the first held block is checked for a value's header.
         """
         if not self.gate.is_catching_up:
             return
         has_only_values = self.state.generation.store.has_only_values
         holds_head = bool(held) and self._read_header(held[0]) is not None
-        if has_only_values or request.whole_value or holds_head:
+        if has_only_values or holds_head:
             if held:
                 self.members.release(request.owner)
             self.gate.require_caught_up()

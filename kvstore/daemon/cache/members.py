@@ -83,7 +83,7 @@ class Members:
             # prefill or decode worker gets 0, because the router chooses its allocation IDs.
             is_store = worker.role is Role.STORE
             membership = engine.membership if worker.engine_id or is_store else 0
-            yield session, replace(attached, membership=membership, batches_values=is_store, frames_removals=is_store)
+            yield session, replace(attached, membership=membership)
         finally:
             engine.num_workers -= 1
             if not engine.num_workers:

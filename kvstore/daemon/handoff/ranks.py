@@ -16,7 +16,7 @@ from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.loans import NO_GRANT
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import Exposed, FromRank, Reply, Request, Timings
+from kvferry.transfer.exchange.messages import FromRank, Reply, Request, Timings
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.types import decode_owner
@@ -47,7 +47,6 @@ class RankChannel:
     ) -> None:
         self.is_open = True
         self._forward_timings = forward_timings
-        self._shares_timings = False
         self._marks = marks
         self._node = pool.address
         self._peers = peers
@@ -72,7 +71,7 @@ class RankChannel:
         return self.exchange.submit(request, ticket, reply)
 
     def send_timings(self, message: Timings) -> None:
-        if self._shares_timings:
+        if self.exchange.offers.exposed:  # Only a rank with direct paths times them.
             self.send([message])
 
     def close(self) -> None:
@@ -104,13 +103,10 @@ class RankChannel:
     def _receive(self, messages: Sequence[FromRank]) -> None:
         events: list[FromRank] = []
         for message in messages:
-            if type(message) is Exposed:
-                self._shares_timings = message.shares_timings
-                self.send_timings(Timings())
-            elif type(message) is Timings:
+            if type(message) is Timings:
                 self._forward_timings(message)
-                continue
-            events.append(message)
+            else:
+                events.append(message)
         self.exchange.receive(events)
         self._peers.flush()
         self._plane.open_grants()

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from kvferry.common.protocol.digest import CHECKS_PROCESSOR
 from kvferry.router.scheduling.flight import Flight
 from kvferry.router.scheduling.history import MIN_FULL_HIT_RATIO
 
@@ -34,7 +33,7 @@ _CONFIRMATIONS_AFTER_RETURN = 100
 _MAX_EARLIER_PLACES = 16
 _ADDRESSES = ("remote_host", "remote_port", "remote_other_ranks")
 _PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size")
-_OPTIONAL_PLACE = ("remote_sharding", "remote_resharding", "remote_dp_rank", CHECKS_PROCESSOR)
+_OPTIONAL_PLACE = ("remote_sharding", "remote_resharding", "remote_dp_rank")
 
 
 class Obstacle(StrEnum):

@@ -1,12 +1,10 @@
 """The ranks of an MLA model keep one copy of each page, and still find what they stored in pools of their own."""
 
 import json
-import sys
 
 import pytest
 
-from tests.sglang.support.servers import PAGE_SIZE, build_hicache_arguments, ports, wait_until
-from tests.support import released
+from tests.sglang.support.servers import PAGE_SIZE, build_hicache_arguments, wait_until
 from tests.support.tiny_models import tiny_deepseek
 
 pytestmark = pytest.mark.timeout(1200)
@@ -29,22 +27,17 @@ def store(server, first_token):
     return tokens
 
 
-def test_mla_ranks_share_one_store_pool_and_still_hit_pages_stored_by_an_earlier_release(servers, tmp_path):
+def test_mla_ranks_share_one_store_pool_whose_pages_survive_a_restart(servers, tmp_path):
     servers.model = tiny_deepseek(tmp_path / "model")
     disk = tmp_path / "disk"
     config = json.loads((servers.model / "config.json").read_text())
     config["rope_parameters"] |= {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 1024}  # Needed on CPUs.
     (servers.model / "config.json").write_text(json.dumps(config | {"moe_layer_freq": 1}))
     flags = ["--pool-bytes=1MiB", "--store-bytes=8MiB", f"--disk-dir={disk}", "--disk-bytes=16MiB"]
-    socket_dir = servers.directory / "s"
-    command = [*released.check_out(tmp_path / "old", "7078a28"), sys.executable, "-m", "kvferry.cli", "daemon"]
-    port = next(ports)
-    command += [f"--socket-dir={socket_dir}", f"--metrics-listen=127.0.0.1:{port}", *flags]
-    sidecar = servers.start("old", command, port, ready_path="/metrics")
-    server = servers.start_sglang("engine", *build_hicache_arguments(socket_dir), tp_size=2).wait()
+    sidecar = servers.start_sidecar("old", *flags).wait()
+    server = servers.start_sglang("engine", *build_hicache_arguments(sidecar.socket_dir), tp_size=2).wait()
     tokens = store(server, 1)
-    assert sorted(path.name for path in socket_dir.glob("store*")) == ["store0", "store1"]
-    wait_until(lambda: sidecar.sum_metric("kvferry_sidecar_disk_blocks{") >= 2 * NUM_PAGES, "both ranks' pages are on disk")
+    wait_until(lambda: sidecar.sum_metric("kvferry_sidecar_disk_blocks{") >= NUM_PAGES, "the pages are on disk")
     server.kill()
     sidecar.kill()
 

@@ -449,7 +449,6 @@ def _list_batch_patches(plan):
     return [
         (service, "_MAX_SHARE", service._MAX_SHARE if plan.seed % 5 < 2 else 1.0),  # Pools are small here.
         (sys.modules[values.ValueCalls.__module__], "MAX_VALUES", 256 if plan.seed % 11 > 2 else 2),
-        (values, "ValueCalls", values.SingleValueCalls if plan.seed % 9 == 2 else values.ValueCalls),
     ]
 
 

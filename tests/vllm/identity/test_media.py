@@ -75,15 +75,9 @@ async def test_kv_of_images_is_not_reused_after_the_processor_has_changed(deploy
     async with hits(second, 192):
         await second.generate(texts)
 
-    computed = await describe(second, [10, 11], cache_salt="computed")
+    computed = await describe(second, [10], cache_salt="computed")
     async with second.counts(received=0):
-        assert await describe(second, [10], kv_transfer_params=await prefill(first, 10)) == computed[:1]
-    # A prefill instance before 0.8 does not compare processors. Its KV serves that one request, and is not cached.
-    params = await prefill(first, 11)
-    del params["checks_processor"]
-    async with second.counts(received=1):
-        assert await describe(second, [11], kv_transfer_params=params) != computed[1:]
-    assert await describe(second, [11]) == computed[1:]
+        assert await describe(second, [10], kv_transfer_params=await prefill(first, 10)) == computed
 
     await wait_until_listed(second)
     first = await deployment.restart(first, model, FLAGS)

@@ -43,10 +43,7 @@ def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
 
 
 class _GroupHead:
-    """The leading blocks of the first cache group. They count for nothing, and are sent again with the rest of their load.
-
-    A sender of release 0.6 or earlier even ignores ``end_block`` from GPU to GPU, and sends its last blocks instead.
-    """
+    """The leading blocks of the first cache group. They count for nothing, and are sent again with the rest of their load."""
 
     def __init__(self, whole: Credit, staged: Sequence[Credit]) -> None:
         self._whole = whole

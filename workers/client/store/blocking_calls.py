@@ -126,11 +126,11 @@ class BlockingCalls:
         return num_blocks
 
     def delete(self, heads: Sequence[BlockKey], *, if_stored: bool = False) -> DeletedValues:
-        """Try once to delete at most one batch of values. A sidecar of release 0.7 ignores ``if_stored``."""
+        """Try once to delete at most one batch of values."""
         return read_deleted(self._ask(api.DELETE_VALUES, write_delete(heads, if_stored=if_stored)))
 
     def remove_all(self, marker: bytes, kept: Sequence[BlockKey]) -> int:
-        """Do :meth:`Values.remove_all` on a sidecar that reports ``frames_removals``."""
+        """Do :meth:`Values.remove_all`."""
         return require_complete(self._call(api.REMOVE_VALUES, RemoveValues(secrets.token_hex(8), marker, tuple(kept))))
 
     def _end_read(self, owner: OwnerId, started: float) -> None:

@@ -14,15 +14,12 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
-from kvferry.control import OpenedPool, OpenPool, PoolPurpose, ReservePart
+from kvferry.control import OpenedPool, OpenPool, PoolPurpose
 from kvferry.errors import (
     ContextLengthError,
     FingerprintMismatchError,
-    KvferryError,
     LayoutMismatchError,
-    OverloadedError,
     PeerUnavailableError,
-    ProtocolError,
     Stage,
     Where,
 )
@@ -31,7 +28,7 @@ from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.layout import CROSS_LAYER, FieldDifference, Layout, render_differences
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
-from kvferry.types import BlockId, OwnerId, Role
+from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.memory.arrays import Array, view_as
 from kvferry.workers.client.memory.tensors import KVTensors
@@ -96,13 +93,13 @@ class StoreSession(PoolSession):
     """One rank's connection to the sidecar's store pool, through which it puts and gets KV blocks.
 
     If the pool holds another model's blocks, attaching fails, or discards them if ``replaces`` is true. ``sharing`` selects a
-    pool that several ranks share, and is ignored if the sidecar is too old for that.
+    pool that several ranks share.
 
     Each read sends ``token_salt``, the salt with which the client hashes tokens into block keys. The sidecar needs it to let
     operators look up stored prompts, including those from the client's earlier runs.
 
     Attributes:
-        thread_channels: The latest attachment's connections for other threads, if its sidecar serves batches of values.
+        thread_channels: The latest attachment's connections for other threads.
     """
 
     _wants_framed = True
@@ -134,30 +131,11 @@ class StoreSession(PoolSession):
             socket_dir = resolve_socket_dir(self.context.socket_dir)
             try:
                 await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
-            except OverloadedError:
-                # The sidecar refused because another rank is using the pool. That means it is too old to let ranks share a pool.
-                return False
             except PeerUnavailableError:
                 self._is_unreachable = True
                 await asyncio.sleep(_RETRY_SECONDS)
             else:
                 self._is_unreachable = False
-                return await _supports_sharing(socket_dir)
-
-    async def can_write_parts(self) -> bool:
-        """Wait for the sidecar, and return whether it has the ReservePart RPC, with which ranks write parts of one block."""
-        self.context.jobs.follow_progress(self.context.socket_dir)
-        await self.context.wait_for_sidecar()
-        while True:
-            try:
-                await request_pool(
-                    resolve_socket_dir(self.context.socket_dir), api.RESERVE_PART, ReservePart(OwnerId("probe"), (), 0, 1)
-                )
-            except ProtocolError:
-                return False
-            except PeerUnavailableError:
-                await asyncio.sleep(_RETRY_SECONDS)
-            else:
                 return True
 
     async def stay_attached(
@@ -171,7 +149,7 @@ class StoreSession(PoolSession):
                 return await super().stay_attached(socket_dir, self.worker, locate)
 
     async def open_pool(self, socket_dir: Path) -> Path:
-        request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self.spec.tp_rank, supports_growth=True)
+        request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self.spec.tp_rank)
         if self._sharing is not None and self.worker.engine_id:
             request = self._sharing.build_request()
         pool = await request_pool(socket_dir, api.OPEN_POOL, request)
@@ -182,7 +160,7 @@ class StoreSession(PoolSession):
 
     async def on_attached(self, attachment: Attachment) -> None:
         await super().on_attached(attachment)
-        if attachment.framed is not None and attachment.attached.batches_values:
+        if attachment.framed is not None:
             self.thread_channels = ThreadChannels(self.context.jobs, attachment, self._pool_dir)
 
     async def leave_arena(self) -> None:
@@ -193,7 +171,6 @@ class StoreSession(PoolSession):
         await self.leave_arena()
         await super().close()
 
-    # The parameter of on_lost() must stay named ``error``, because callers of earlier kvferry versions may pass it by keyword.
     async def on_lost(self, error: PeerUnavailableError) -> None:
         await super().on_lost(error)
         if self._sharing is not None:
@@ -323,17 +300,6 @@ async def _copy(attachment: Attachment, slots: Sequence[BlockId], tensors: Block
     pool = attachment.arena.array[: layout.pool_bytes].view(f"i{layout.dtype.itemsize}").reshape(layout.pool_shape)
     copy = partial(tensors.copy, blocks, pool, np.array(slots, np.int64), to_pool=to_pool)
     await (run_blocking(copy) if tensors.events else run_copy(copy, len(slots) * layout.block_bytes))
-
-
-async def _supports_sharing(socket_dir: Path) -> bool:
-    """Return whether the sidecar lets ranks share a pool, by trying the ProbeBlocks RPC, which came in the same version."""
-    try:
-        await request_pool(socket_dir, api.PROBE_BLOCKS, ())
-    except KvferryError as error:
-        # A sidecar that lacks the RPC responds with ProtocolError, so any other error counts as support. Even a sidecar that has
-        # the RPC may fail this call, because it is made before the client has attached to a pool.
-        return not isinstance(error, ProtocolError)
-    return True
 
 
 def _require_same_format(worker: WorkerInfo, pool: OpenedPool) -> None:

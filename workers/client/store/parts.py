@@ -61,10 +61,6 @@ class PartClient(Client):
         # changes.
         self._salts: tuple[str | None, list[str]] = None, []
 
-    def can_write_parts(self, *, timeout: float | None = None) -> bool:
-        """Wait for the sidecar, and return whether it lets several ranks write parts of one block. This opens no pool."""
-        return Job(self._jobs, "can_write_parts", self._store.can_write_parts, timeout).result()
-
     def announce_weights(self, version: str, *, timeout: float) -> None:
         """Report the weight version of the next reads and writes to the sidecar, so that operators' searches use it at once."""
         space = KeySpace(self._store.spec, self._namespace, version)

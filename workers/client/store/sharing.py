@@ -28,7 +28,7 @@ class Sharing:
     shards: tuple[ShardFormat, ...] | None = None
 
     def build_request(self) -> OpenPool:
-        return OpenPool(PoolPurpose.STORE, self.first_local_rank, self.first_rank, num_ranks=self.num_ranks, supports_growth=True)
+        return OpenPool(PoolPurpose.STORE, self.first_local_rank, self.first_rank, num_ranks=self.num_ranks)
 
     def describe(self, worker: WorkerInfo, engine_id: str) -> WorkerInfo:
         """Adapt ``worker``, a rank's description of itself to the sidecar, for a store pool that several ranks share."""

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import repeat
 from typing import Any, TypeVar
 
-from kvferry._released.single_values import SingleValueCalls
 from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
-from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import AwaitHolders, RemovedValues, RemoveValues
 from kvferry.kvstore.value_batches import MAX_VALUES, DeleteValues
-from kvferry.kvstore.value_heads import ListedValues, ListValues, count_blocks
+from kvferry.kvstore.value_heads import count_blocks
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId
 from kvferry.workers.attachment import Attachment
@@ -32,9 +31,6 @@ T = TypeVar("T")
 
 # The maximum number of keys per delete RPC. It keeps each RPC short, because deleting may have to wait for disk I/O.
 _MAX_DELETES = 256
-# The maximum number of keys per RPC when a client deletes all the byte strings (values) that it has stored. It is large, because
-# each RPC makes the sidecar scan its disk index.
-_MAX_BULK_DELETES = 4096
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
 
@@ -90,12 +86,12 @@ class Values:
         attachment = await self._store.use()
         pending = self.list_new(attachment, heads, values, aliases)
         await self._wait_for_disk(attachment)
-        calls = self._make_calls(attachment, retention)
+        calls = ValueCalls(self._store, attachment, retention)
         kept: dict[BlockKey, int] = {}
         replaced: list[BlockKey] = []
         while pending := await calls.write(pending, key_salt):
             if keeps_old:
-                kept |= await self._make_calls(attachment, 0.0).read([value.head for value in pending], None)
+                kept |= await ValueCalls(self._store, attachment, 0.0).read([value.head for value in pending], None)
                 pending = [value for value in pending if value.head not in kept]
             await _remove(attachment, [value.head for value in pending], is_strict=False)
             replaced += [value.head for value in pending]
@@ -155,7 +151,7 @@ class Values:
 
     async def read(self, heads: Sequence[BlockKey], take: Take | None, retention: float) -> list[int | None]:
         """Pass the stored values to ``take``, if given. Return each size, or None for a miss."""
-        calls = self._make_calls(await self._store.use(), retention)
+        calls = ValueCalls(self._store, await self._store.use(), retention)
         sizes = await calls.read(list(dict.fromkeys(heads)), take)
         return list(map(sizes.get, heads))
 
@@ -181,31 +177,8 @@ class Values:
         some entries cannot be deleted, this deletes the others and then raises PeerUnavailableError, which says what is left.
         """
         request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
-        try:
-            removed: RemovedValues = await _call_with_retries(await self._store.use(), api.REMOVE_VALUES, request)
-        except ProtocolError:
-            num_removed, may_have_peers = await self.delete_marked(marker, set(kept))
-            problem = "the sidecar runs an earlier release, and its peers may have more"
-            removed = RemovedValues(num_removed, (problem,) if may_have_peers else ())
+        removed: RemovedValues = await _call_with_retries(await self._store.use(), api.REMOVE_VALUES, request)
         return require_complete(removed)
-
-    async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
-        """Delete a tenant's key-value entries from the local sidecar only, except those whose keys are in ``kept``.
-
-        ``marker`` is the four-byte tenant tag that each of their keys contains. Returns the number of entries deleted, and
-        whether other sidecars may have copies.
-        """
-        attachment = await self._store.use()
-        num_removed = 0
-        after = b""
-        while True:
-            page: ListedValues = await _call_with_retries(attachment, api.LIST_VALUES, ListValues(marker, after))
-            if not page.heads:
-                return num_removed, page.may_have_peers
-            heads = [head for head in page.heads if head not in kept]
-            await _remove(attachment, heads, is_strict=True, max_deletes=_MAX_BULK_DELETES)
-            num_removed = num_removed + len(heads)
-            after = page.heads[-1]
 
     async def _wait_for_disk(self, attachment: Attachment) -> None:
         """Wait until the sidecar knows which values its disk has.
@@ -217,10 +190,6 @@ class Values:
             with suppress(PeerUnavailableError):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, ())
             self._with_open_disk = attachment.attached
-
-    def _make_calls(self, attachment: Attachment, retention: float) -> ValueCalls:
-        kind = ValueCalls if attachment.attached.batches_values else SingleValueCalls
-        return kind(self._store, attachment, retention)
 
 
 def count_bytes(parts: Parts) -> int:
@@ -283,17 +252,12 @@ async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], re
 
 async def _delete_batch(attachment: Attachment, heads: tuple[BlockKey, ...]) -> Sequence[int]:
     """Delete values durably and from their other holders, and return whether the sidecar had each."""
-    found: Sequence[int]
-    if attachment.attached.batches_values:
-        deleted = await attachment.ask(api.DELETE_VALUES, DeleteValues(tuple(heads)))
-        found = deleted.found
-        if deleted.is_done:
-            return found
-    else:
-        found = await probe(attachment, heads)
+    deleted = await attachment.ask(api.DELETE_VALUES, DeleteValues(tuple(heads)))
+    if deleted.is_done:
+        return deleted.found
     await _remove(attachment, heads, is_strict=True)
     await _await_holders(attachment, heads, is_delete=True)
-    return found
+    return deleted.found
 
 
 async def _await_holders(attachment: Attachment, heads: tuple[BlockKey, ...], *, is_delete: bool) -> None:
@@ -303,14 +267,14 @@ async def _await_holders(attachment: Attachment, heads: tuple[BlockKey, ...], *,
         await _call_with_retries(attachment, api.AWAIT_HOLDERS, request)
 
 
-async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:
+async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool) -> None:
     """Delete values from memory and disk, waiting for those that are being read.
 
     If ``is_strict`` is false, a disk failure is ignored. That is for deletes that precede a put, because the put supersedes the
     copy on the failed disk.
     """
-    for first in range(0, len(heads), max_deletes):
-        batch = left = tuple(heads[first : first + max_deletes])
+    for first in range(0, len(heads), _MAX_DELETES):
+        batch = left = tuple(heads[first : first + _MAX_DELETES])
         pause = _MIN_RETRY_SECONDS
         while True:
             # Unless ``is_strict`` is set, ignore a failed disk, which the sidecar reports as PeerUnavailableError. A lost

@@ -162,7 +162,7 @@ class DirectPaths:
                 description = describe_cache(cache, self.reader.metadata) if self.reader else b""
                 layout = cache.layout.to_json() if number else ""
                 group = self.views[number].group
-                exposed = Exposed(self._token, paths, cache.spare, description, number, group, layout, shares_timings=True)
+                exposed = Exposed(self._token, paths, cache.spare, description, number, group, layout)
                 described.append(exposed)
         return described
 

@@ -25,7 +25,7 @@ from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.direct.speeds import PathSpeeds, Trial, is_representative, is_timed
 from kvferry.workers.handoff.direct.timing import LoadTimer
 from kvferry.workers.handoff.direct.transfers import DirectTransfers
-from kvferry.workers.handoff.link import Link, Outbox
+from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.receiver import Incoming
 
 log = logging.getLogger(__name__)
@@ -57,10 +57,8 @@ class Trials:
         self._transfers = transfers
         self._outbox = outbox
         self._now = now
-        self._sharing_link: Link | None = None  # The latest link whose sidecar accepts timings.
 
     def borrow_timings(self, message: m.Timings) -> None:
-        self._sharing_link = self._outbox.link
         for each in message.timings:
             self._speeds.borrow(each.source, each.load_bytes, Trial(each.path, each.num_bytes), each.rate)
 
@@ -117,7 +115,7 @@ class Trials:
                 fields = logs.shown(path=path.value, source=survey.source, bytes=survey.num_bytes, rate=format_rate(rate))
                 log.info("switching to a faster path for loads of this size: %s", fields)
             survey.timings.append(m.Timing(survey.source, survey.num_bytes, path, survey.num_bytes, rate))
-        if survey.tried and self._outbox.link is self._sharing_link:
+        if survey.tried:
             self._outbox.post(m.Timings(tuple(survey.timings)))
         on_end(load)
 

@@ -207,7 +207,7 @@ class Receiver(Transfer, BaseKVReceiver):
         theirs = self.info.sizes
         self._aux_index = aux_index
         stages = {"prefill_pp_size": theirs.pp, "prefill_cp_size": theirs.cp, "decode_pp_size": manager.sizes.pp}
-        note = Note(theirs.tp, manager.sizes.tp, int(decode_prefix_len or 0), compares_inputs=True, **stages).encode()
+        note = Note(theirs.tp, manager.sizes.tp, int(decode_prefix_len or 0), **stages).encode()
         cache = manager.target_cache if manager.target_cache and self.info.aux_sizes else manager.cache
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes, with_draft=cache is manager.cache)

@@ -213,7 +213,7 @@ class Sender(Transfer, BaseKVSender):
         metadata = b""
         is_last = self._is_written
         if is_last:
-            digests = self.inputs.digests if self._note and self._note.compares_inputs else None
+            digests = self.inputs.digests
             aux = b"".join(self.kv_mgr.view_aux(self._aux_index))
             metadata = pack_metadata(self.kv_mgr.identity.weight_version, aux, digests)
 

@@ -29,14 +29,11 @@ class Note:
         prefill_tp_size: The prefill TP size that the decode side assumes. It is outdated if the prefill instance has restarted.
             The same holds for ``prefill_pp_size`` and ``prefill_cp_size``.
         prefix_tokens: Length of the prefix that the decode side has cached.
-        compares_inputs: Whether the prefill side may send hashes of the request's tokens and LoRA adapter with the KV. Decode
-            instances of older kvferry versions would refuse them.
     """
 
     prefill_tp_size: int
     decode_tp_size: int
     prefix_tokens: int
-    compares_inputs: bool = False
     prefill_pp_size: int = 1
     prefill_cp_size: int = 1
     decode_pp_size: int = 1
@@ -69,8 +66,7 @@ class Note:
 def pack_metadata(weight_version: str | None, aux: bytes, digests: Mapping[str, str] | None = None) -> bytes:
     """Encode the metadata that is sent after a request's last pages.
 
-    ``aux`` has the request's rows of SGLang's metadata buffers. ``digests`` are hashes of its tokens and LoRA adapter. Pass them
-    only if the decode side has set ``Note.compares_inputs``, because older versions refuse them.
+    ``aux`` has the request's rows of SGLang's metadata buffers. ``digests`` are hashes of its tokens and LoRA adapter.
     """
     return json.dumps(weight_version if digests is None else [weight_version, digests]).encode() + b"\n" + aux
 

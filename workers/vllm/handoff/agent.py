@@ -89,7 +89,6 @@ class TransferAgent(Runtime):
             store.obstacle,
             worker.pci_address,
             store.is_block_major,
-            supports_growth=True,
         )
         self.num_requests = 0  # Each step updates this count of the engine's unfinished requests.
         memory, direct = (ArenaMemory(), None) if device_cache is None else (device_cache.memory, device_cache.direct)

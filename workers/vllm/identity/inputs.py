@@ -44,14 +44,10 @@ class MediaHasher:
             config and not config.mm_processor_cache_gb and not engine.cache_config.enable_prefix_caching
         )
 
-    @property
-    def has_processor(self) -> bool:
-        return self._processor is not None
-
     def identify_processor(self, request: Any) -> str:
         """Return the digest of the processor of a request's media, or "" if it has none.
 
-        It is not a part of :meth:`identify`, whose result must equal that of releases before 0.8.
+        It is not a part of :meth:`identify`, whose result enters the keys of stored blocks.
         """
         return self._processor.digest if self._processor and request.mm_features else ""
 

@@ -18,8 +18,6 @@ from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
 
-import grpc.aio
-
 from kvferry import control
 from kvferry.common import logs, tracing
 from kvferry.common.prefixes.lookahead_keys import join_salt, shift_prompt
@@ -201,12 +199,11 @@ class Indexes:
 
 
 class _Calls:
-    """Makes RPCs to a store pool over kvferry's own Unix socket protocol, or over gRPC if the sidecar is too old for it."""
+    """Makes RPCs to a store pool over kvferry's own Unix socket protocol."""
 
     def __init__(self, access: StoreAccess) -> None:
         self._directory = access.directory
         self._peer = f"store at {access.directory}"
-        self._grpc: grpc.aio.Channel | None = None if access.membership else rpc.connect(f"unix:{access.directory}/control.sock")
         self._framed: FramedChannel | None = None
         self._connecting = asyncio.Lock()
 
@@ -216,18 +213,12 @@ class _Calls:
         return self._framed is not None and self._framed.is_open and self._framed.transport.get_write_buffer_size() > 0
 
     async def call(self, method: rpc.Rpc[Any, A], request: object) -> A:
-        if self._grpc is not None:
-            return await rpc.call(self._grpc, method, request, _CALL_SECONDS, self._peer)
         return await (await self._connect()).call(method, request, _CALL_SECONDS, self._peer)
 
     async def stream(self, method: rpc.Rpc[Any, A], request: object) -> AsyncGenerator[A, None]:
-        if self._grpc is not None:
-            return rpc.stream(self._grpc, method, request, None, self._peer)
         return (await self._connect()).stream(method, request, self._peer)
 
     async def close(self) -> None:
-        if self._grpc is not None:
-            await self._grpc.close()
         if self._framed is not None:
             self._framed.transport.abort()
             await asyncio.sleep(0)  # Yield once, because the aborted socket closes only in the event loop's next iteration.

@@ -15,7 +15,7 @@ import pytest
 
 from kvferry import Client
 from kvferry.control import ListPrompts, PinPrompt
-from kvferry.errors import ConfigError, ContextLengthError, DeadlineExceededError, MemoryUnavailableError, PeerUnavailableError
+from kvferry.errors import ConfigError, ContextLengthError, DeadlineExceededError, PeerUnavailableError
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.auto_sizes import size_store
 from kvferry.kvstore.daemon.pools import memory
@@ -262,33 +262,6 @@ def test_each_range_gets_the_numa_node_of_its_place_in_the_arena(monkeypatch, ki
         for start in range(0, arena.size, 64 * MIB):
             arena.reserve([range(start, start + 4096)], kind(NumaNode(each, frozenset()) for each in range(2)), lambda: False)
     assert "".join(placed.values()) == expected
-
-
-def test_released_engine_gets_a_store_that_has_all_its_memory(host, start_sidecar, attach):
-    host.may_grow.clear()
-    attach(start_sidecar(store_bytes="8MiB"))
-    assert host.measure() >= 8 * MIB
-
-
-@pytest.mark.parametrize("total", [4 * MIB, 64 * MIB])
-def test_released_engine_waits_for_a_growing_store_and_is_refused_a_short_one(host, start_sidecar, attach, total):
-    host.total = total
-    host.may_grow.clear()
-    sidecar = start_sidecar(store_bytes="8MiB")
-    with Client(SPEC, sidecar.path) as client:
-        put(client, 1, 32 << 10)
-    wait_until(lambda: not sidecar.status("store0").info.worker)
-    with ThreadPoolExecutor(1) as threads:
-        attaching = threads.submit(attach, sidecar)
-        wait_until((sidecar.path / "progress").exists)
-        assert not attaching.done()
-        host.may_grow.set()
-        if total < 8 * MIB:
-            with pytest.raises(MemoryUnavailableError, match="needs the whole store"):
-                attaching.result()
-        else:
-            attaching.result()
-            assert host.measure() >= 8 * MIB
 
 
 def test_worker_sees_and_prefaults_only_what_the_sidecar_has_reserved():

@@ -20,8 +20,6 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.value_batches import DeleteValues
 from kvferry.proto.codec import api, rpc
-from kvferry.workers.client.store import values
-from kvferry.workers.session.holds import Hold
 from tests.fakes import s3
 from tests.kvstore.daemon.erasing import markers
 from tests.workers.client.store.values import BLOCK, HOUR, SMALL, count_on_disk, make, skewed
@@ -361,15 +359,13 @@ def test_sidecar_does_not_serve_data_that_was_deleted_while_it_was_frozen(join, 
     assert store.get("key") == NEW
 
 
-@pytest.mark.parametrize("whole_value", [None, True, False], ids=["current client", "0.6 client", "earlier client"])
 def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_until_synced_with_peers(
-    join, connect, monkeypatch, whole_value
+    join, connect, monkeypatch
 ):
     sidecar = join("a")
     with connect(SPEC, sidecar) as writer:
         writer.put_value("key", b"value")
     markers.put(sidecar, "acme")
-    lease = Hold.lease
     exchange = sidecar.node.gate.exchange
     read_clock = exchange._now
     has_news = asyncio.Event()
@@ -382,9 +378,6 @@ def test_sidecar_resuming_from_a_freeze_serves_kv_at_once_but_delays_get_value_u
     assert markers.count_hits(sidecar, "acme") == markers.NUM_BLOCKS
     client = connect(SPEC, sidecar)
     client.delete_value("other")  # It attaches on first use.
-    if whole_value is not None:
-        monkeypatch.setattr(values, "ValueCalls", values.SingleValueCalls)
-        monkeypatch.setattr(Hold, "lease", lambda hold, **_: lease(hold, whole_value=whole_value))
     with pytest.raises(errors.DeadlineExceededError):
         client.get_value("key", timeout=0.2)
     run(finish_catching_up())

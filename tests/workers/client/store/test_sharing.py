@@ -1,8 +1,5 @@
 """Ranks that hold the same heads share one store pool."""
 
-import subprocess
-import sys
-from contextlib import ExitStack
 from dataclasses import replace
 
 import numpy as np
@@ -10,7 +7,6 @@ import pytest
 
 import kvferry
 from kvferry import errors
-from tests.support import released
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 TOKENS = range(12)
@@ -67,25 +63,6 @@ def test_ranks_that_start_sharing_a_pool_can_read_what_one_of_them_stored_on_dis
     sidecar.stop()
     sidecar.start()
     assert np.array_equal(connect(latent(1 - writer), sidecar, ranks_per_sidecar=2).get(TOKENS), LATENT)
-
-
-@pytest.mark.slow
-def test_ranks_keep_separate_pools_on_a_sidecar_of_an_earlier_release(tmp_path):
-    socket_dir = tmp_path / "sidecar"
-    daemon = [*released.check_out(tmp_path / "old", "7078a28"), sys.executable, "-m", "kvferry.cli", "daemon"]
-    with ExitStack() as stack:
-        process = stack.enter_context(
-            subprocess.Popen([*daemon, f"--socket-dir={socket_dir}", "--pool-bytes=4KiB", "--store-bytes=1MiB"])
-        )
-        stack.callback(process.kill)
-        for rank in (1, 0):
-            client = stack.enter_context(kvferry.Client(latent(rank), socket_dir, ranks_per_sidecar=2))
-            client.put(TOKENS, LATENT)
-            assert np.array_equal(client.get(TOKENS), LATENT)
-            assert not client.shares_store()
-        assert list_pools(socket_dir) == ["store0", "store1"]
-        with kvferry.Client(None, socket_dir, local_rank=2) as client, pytest.raises(errors.ProtocolError, match="same kvferry"):
-            client.put_value("key", b"value")
 
 
 @pytest.mark.parametrize("options", [{"ranks_per_sidecar": 3}, {"ranks_per_sidecar": 2, "local_rank": 0}])

@@ -21,7 +21,6 @@ from kvferry.kvstore.daemon.tiers import disk, keeper, restorer
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.workers.client.store import value_calls
-from tests.support import released
 from tests.workers.conftest import wait_until
 
 BLOCK = 4096
@@ -109,20 +108,17 @@ def wait_for_end_of_session(sidecar):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("num_ranks", "call", "when", "release"),
+    ("num_ranks", "call", "when"),
     [
-        pytest.param(2, "put_blocks", "after keepalives", None, marks=pytest.mark.extended),
-        (2, "put_blocks", "early", None),
-        (2, "put_blocks", "early", "fed1a3c"),
-        (2, "get_blocks", "early", None),
-        (1, "put_blocks", "early", None),
+        pytest.param(2, "put_blocks", "after keepalives", marks=pytest.mark.extended),
+        (2, "put_blocks", "early"),
+        (2, "get_blocks", "early"),
+        (1, "put_blocks", "early"),
     ],
 )
-def test_frozen_client_never_touches_another_tenants_blocks(
-    connect, start_sidecar, freeze, tmp_path, num_ranks, call, when, release
-):
+def test_frozen_client_never_touches_another_tenants_blocks(connect, start_sidecar, freeze, num_ranks, call, when):
     sidecar = start_sidecar(store_bytes=64 * BLOCK // num_ranks, eviction="lru")
-    frozen = freeze(sidecar, num_ranks, call, when, released.check_out(tmp_path / "old", release) if release else ())
+    frozen = freeze(sidecar, num_ranks, call, when)
     other = connect(replace(SPEC, tp_size=num_ranks), sidecar, namespace="other", ranks_per_sidecar=num_ranks)
     wait_for_end_of_session(sidecar)
     chains = [make_chain(f"chain{number}", 16) for number in range(4)]

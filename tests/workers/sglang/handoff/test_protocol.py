@@ -70,13 +70,6 @@ def test_handoff_metadata_is_refused_if_the_adapter_or_the_prompt_tokens_differ(
             unpack_metadata(raw, "1", 0, ours)
 
 
-def test_handoff_messages_stay_wire_compatible_with_the_previous_kvferry_version():
-    note = Note.decode(b'{"prefill_tp_size": 2, "decode_tp_size": 1, "prefix_tokens": 32}', 2, 16)
-    assert not note.compares_inputs
-    assert pack_metadata("1", b"x") == b'"1"\nx'
-    assert unpack_metadata(b'"1"\nx', "1", 1, {"adapter": "a"}) == b"x"
-
-
 @pytest.mark.parametrize("token", [-1, 260, 2**70])
 def test_tokens_outside_the_vocabulary_are_refused(token):
     with pytest.raises(ValueError, match=f"token ID {token} is outside"):

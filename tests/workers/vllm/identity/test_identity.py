@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from kvferry.common.protocol.digest import Field, find_mismatch, with_field, without_processor
+from kvferry.common.protocol.digest import Field, find_mismatch, with_field
 from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
@@ -49,12 +49,11 @@ def test_prompt_digest_with_a_field_from_a_newer_release_is_refused():
     assert "does not know" in find_mismatch(PLAIN, PLAIN + bytes(64) + b"x" * 16).why
 
 
-def test_media_processors_are_compared_if_the_decode_instance_sends_its_own():
+def test_media_processors_are_compared():
     media = with_field(PLAIN, Field.MEDIA, "image")
     old, new = (with_field(media, Field.PROCESSOR, value) for value in ("old", "new"))
     assert "different media processors" in find_mismatch(old, new).why
-    assert find_mismatch(old, media) is None
-    assert find_mismatch(media, without_processor(new)) is None
+    assert "different media processors" in find_mismatch(old, media).why
 
 
 def after(start, *updates, parameters=(), patched=False):
