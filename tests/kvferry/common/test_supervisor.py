@@ -23,7 +23,6 @@ pytestmark = [pytest.mark.usefixtures("supervised"), pytest.mark.xdist_group("su
 # These look like background loops, but end with one request, connection or operation, or their caller handles their errors.
 OWNED = {
     "kvstore.arena:_touch_backed",
-    "kvstore.daemon.blocks.growth:Growth.complete",
     "kvstore.daemon.handoff.peers:Peers._run",
     "kvstore.daemon.tiers.disk_blocks:DiskBlocks._run_updates",
     "kvstore.daemon.tiers.disk_restore:Restore.run",

@@ -37,7 +37,7 @@ class Export:
         self._is_recalled = False
         if rank.get_health(DevicePath.RDMA) is Health.ABSENT:
             raise RuntimeError("the device exports no dma-buf")
-        self._session = session = sidecar.pools[rank.info.rank].session_or_none if sidecar.pools else None
+        self._session = session = sidecar.pools[rank.info.rank].state.session_or_none if sidecar.pools else None
         if sidecar.process.life is Life.DEAD or session is None or session.number != attachment:
             raise ConnectionRefusedError("the session has ended")
         self.world.exports[session] = self

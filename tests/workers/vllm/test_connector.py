@@ -82,10 +82,10 @@ def test_transfer_params_round_trip_between_engines() -> None:
 
 
 def test_transfer_params_carry_the_address_of_each_rank() -> None:
-    source = Source("engine", ("10.0.0.1:4711"), R)
+    source = Source("engine", ("10.0.0.1:4711", "10.0.0.1:4712"), R)
     params = build_response_params(source, [3, 4])
     assert source_of(params) == source
-    for wrong in (5, [4712], None):
+    for wrong in (5, "10.0.0.1:4712", [4712], None):
         with pytest.raises(InvalidRequestError, match="remote_other_ranks"):
             source_of(params | {"remote_other_ranks": wrong})
 

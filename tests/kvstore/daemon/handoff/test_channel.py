@@ -345,6 +345,8 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
             peer.send(invalid or m.Answer(request["id"], promised=(3,)))
             assert not await wait_for_load(agent)
             assert await peer.receive() is None
+    async with await accepted.get() as peer:
+        assert (await peer.receive())["request"]["action"] == m.Action.DECLINE
     await hand_off(*engines)
 
 
