@@ -8,7 +8,7 @@ import pytest
 from kvferry.control import OpenRank
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.daemon.attachment.sockets import SocketDir
-from kvferry.workers.vllm import endpoint
+from kvferry.workers.vllm.sidecar import endpoint
 
 
 def as_other_user():

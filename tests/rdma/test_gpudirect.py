@@ -34,7 +34,7 @@ async def test_gpudirect_send_delivers_the_pages(tmp_path, hosts, can_register, 
     async with directory_server(tmp_path / "directory.sock") as directory, contextlib.AsyncExitStack() as stack:
         daemons = []
         for name, host in zip("pd", hosts, strict=True):
-            flags = f"--listen=unix:{tmp_path / name}.control", f"--data-listen={host.ipv4}:0", "--path=require=rdma", peer_flag
+            flags = f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", "--path=require=rdma", peer_flag
             within = (*host.command, *((sys.executable, "-m", "tests.rdma.memfd_daemon") if can_register else ()))
             daemons.append(Daemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", *flags, within=within))
             stack.push_async_callback(daemons[-1].close)

@@ -81,7 +81,7 @@ async def measure(args, folder):
         routers = {}
         rounds = {name: [] for name in RATES}
         for name, rate in RATES.items():
-            extra = f"--audit-rate={rate}", "--share-prompts=never", "--log-level=warning"
+            extra = f"--audit-rate={rate}", "--log-level=warning"
             routers[name] = Server(await stack.enter_async_context(router_process([prefill.url], [decode.url], extra=extra)))
         for number in range(args.rounds + 1):
             for name in RATES if number % 2 else reversed(RATES):

@@ -28,7 +28,7 @@ _LAZY_IMPORTS = (
     "vllm.v1.worker.gpu.model_states.default",
 )
 # Most of what the connector imports. None of these touches vLLM.
-_CONNECTOR_IMPORTS = ("audit.jobs", "handoff.engine", "resume.middleware", "session.attachment", "session.managed")
+_CONNECTOR_IMPORTS = ("audit.jobs", "handoff.engine", "resume.middleware", "attachment", "session.managed")
 _set_level = logging.Logger.setLevel
 
 
