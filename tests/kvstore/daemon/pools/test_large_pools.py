@@ -169,6 +169,13 @@ async def test_engine_retries_while_a_restarted_sidecar_lacks_memory(tmp_path, m
         engine.cancel()
 
 
+@pytest.fixture
+def full_stores(monkeypatch):
+    """Give stores all their memory at once, as on a host that cannot grow them."""
+    monkeypatch.setattr(memory, "_try_sparse", lambda *_: None)
+
+
+@pytest.mark.usefixtures("full_stores")
 @pytest.mark.parametrize("options", [{"pool_bytes": MIB}, {"pool_bytes": 4096, "grow_pool": True}])
 @pytest.mark.parametrize("num_store_ranks", [1, 4])
 async def test_pools_use_the_numa_node_of_their_gpu_and_a_shared_store_uses_all_nodes(
@@ -199,6 +206,7 @@ async def test_pools_use_the_numa_node_of_their_gpu_and_a_shared_store_uses_all_
     assert [each for size, each in placed if size > MIB] == ([[0, 1]] if num_store_ranks > 1 else [[0], [0], [1], [1]])
 
 
+@pytest.mark.usefixtures("full_stores")
 @pytest.mark.parametrize(
     ("gpu_nodes", "fields", "expected"),
     [
