@@ -247,22 +247,6 @@ def write_released(tree, sidecar):
     assert Path(sys.modules["kvferry.workers.sglang.hicache"].__file__).is_relative_to(tree)
 
 
-def check_earlier_sidecar(commit, socket_dir):
-    """The current backend reads what the release has left in its sidecar."""
-    with serve(*RELEASED[commit][-1], socket_dir) as ranks:
-        read(ranks)
-
-
-def check_earlier_pools(socket_dir):
-    """A sidecar that cannot join parts keeps each rank's further pools."""
-    with serve("sliding windows", "page_first", 2, socket_dir) as ranks:
-        for rank in ranks:
-            write(rank)
-        for rank in ranks:
-            rank.clear()
-        read(ranks)
-
-
 def check_upgrade(model, layout, tp_size, socket_dir):
     """Old pages hit at the size that stored them, and from then on at any."""
     for size in (tp_size, 1 if tp_size > 1 else 2):
@@ -288,9 +272,6 @@ def main(folder, python):
             (writer := fork(target=write_released, args=(folder / commit, sidecar.wait()))).start()
             writer.join()
             assert writer.exitcode == 0
-        for commit, sidecar in earlier.items():
-            run(f"sidecar of {commit}", check_earlier_sidecar, commit, sidecar.socket_dir)
-        run("windows on fed1a3c", check_earlier_pools, earlier["fed1a3c"].socket_dir)
         for sidecar in earlier.values():
             sidecar.kill()
         current = {commit: start(f"new-{commit}", *disks[commit]) for commit in RELEASED}

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import struct
 from dataclasses import replace
 
 import numpy as np
@@ -107,15 +108,20 @@ async def test_peers_with_different_axis_orders_exchange_verified_blocks(tmp_pat
             await require_hit(reader, writer)
 
 
-@pytest.mark.slow
-async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path, monkeypatch):
+def use_protocol_of_0_3(monkeypatch):
+    """Let this process's ranks write through a sidecar of release 0.3, whose calls have a number of shards and a route."""
     wire = api.OPEN_RANK.request
 
     def write_with_one_shard(request):
-        """Add the removed field 5, without which the sidecar that writes the disk refuses a rank."""
         return wire.message.FromString(wire.write(request).SerializeToString() + b"\x28\x01")
 
     monkeypatch.setattr(api, "OPEN_RANK", replace(api.OPEN_RANK, request=replace(wire, write=write_with_one_shard)))
+    monkeypatch.setattr("kvferry.proto.codec.framed._Context.encode", lambda timeout: struct.pack("<dHH", timeout, 0, 0))
+
+
+@pytest.mark.slow
+async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path, monkeypatch):
+    use_protocol_of_0_3(monkeypatch)
     within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
     flags = (
         f"--store-bytes={STORE_BYTES}",
@@ -136,6 +142,7 @@ async def test_blocks_on_the_disk_of_an_earlier_release_are_hits(tmp_path, monke
 
             await eventually(is_on_disk, "written", 60)
         assert await old.stop() == 0
+    monkeypatch.undo()
     options = {"store_bytes": STORE_BYTES, "disk_dir": tmp_path / "disk", "disk_bytes": STORE_BYTES, "pool_bytes": 4096}
     async with serve(DaemonConfig(socket_dir=tmp_path / "s", **options)), Engine(tmp_path / "s", 2) as reader:
         await require_hit(reader, old_engine)
