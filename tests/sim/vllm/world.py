@@ -26,7 +26,7 @@ from tests.sim.vllm.turns import run_turn
 
 _MAX_SECONDS = 300.0
 _EXPIRY = re.compile(r"no decode instance requested in time: request=(\S+)")
-_OWN_MODULES = ("kvferry.workers.vllm", "kvferry.workers.features", "kvferry._released.vllm")
+_OWN_MODULES = ("kvferry.workers.vllm", "kvferry.workers.features")
 
 
 class World:

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvferry._released.vllm import endpoint
 from kvferry.errors import InvalidRequestError, LayoutMismatchError
 from kvferry.layout import DType, Layout
 from kvferry.router.backends.vllm.overlap import Overlap
