@@ -13,13 +13,12 @@ from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import NAMED_SALT, Fingerprint
 from kvferry.kvstore.daemon.replication.holders import locate_more
-from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport, Replica, placements, sparse_contents
+from kvferry.kvstore.directory import EmbeddedDirectory, Replica, placements, sparse_contents
 from kvferry.kvstore.directory.anchors import is_anchor
 from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.kvstore.redis_directory import RedisDirectory
-from tests.kvstore.directory.announcements import node
 from tests.kvstore.directory.holders import Holder, draw_keys
 from tests.kvstore.directory.redis_rig import SingleRig
 from tests.kvstore.directory.replay import replay
