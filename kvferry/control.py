@@ -18,7 +18,6 @@ __all__ = [
     "Announce",
     "Attached",
     "AwaitGrant",
-    "BlocksRead",
     "CopyProgress",
     "CopyPrompt",
     "DecodeWork",
@@ -44,12 +43,10 @@ __all__ = [
     "PromptKeys",
     "PushOpen",
     "RankPools",
-    "ReadBlocks",
     "Receive",
     "ReservePart",
     "RevokeGrant",
     "Seal",
-    "TakeOver",
 ]
 
 
@@ -169,49 +166,6 @@ class EvictPrompt:
     object_keys: tuple[BlockKey, ...] = ()
     first_block: int = 0
     keys: tuple[BlockKey, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class TakeOver:
-    """Asks a peer to take over a prefix from the draining node ``source``. ``keys`` are in token order, in its block size."""
-
-    request: RequestId
-    source: NodeAddress
-    keys: tuple[BlockKey, ...]
-    timeout_seconds: float
-    namespace: Namespace = NO_NAMESPACE
-    stamp: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class ReadBlocks:
-    """Asks a peer to send cached blocks. Both nodes must use the same block size.
-
-    Attributes:
-        ticket: The reader's ticket for the blocks that it lacks.
-        keys: The requested blocks, in token order.
-        background: True if no request is waiting for the blocks.
-        saved_seconds: Time saved per block by reading instead of recomputing, or None if unknown.
-        namespace: The namespace of the keys, as far as the reader knows.
-        heads: If ``keys`` are those of several values instead of one chain, the first key of each.
-        idle_seconds: How long the reader waits without progress, or 0 if it only has a deadline.
-    """
-
-    ticket: Ticket
-    keys: tuple[BlockKey, ...]
-    background: bool = False
-    saved_seconds: float | None = None
-    namespace: Namespace = NO_NAMESPACE
-    heads: tuple[BlockKey, ...] = ()
-    idle_seconds: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class BlocksRead:
-    """The response to :class:`ReadBlocks`. ``stored`` counts the leading blocks found; ``report`` is set if all were sent."""
-
-    stored: int
-    report: HandoffReport | None
 
 
 @dataclass(frozen=True, slots=True)

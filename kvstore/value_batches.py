@@ -64,15 +64,6 @@ class DeleteValues:
 
 
 @dataclass(frozen=True, slots=True)
-class FindValues:
-    """Asks a peer for up to ``max_blocks`` keys: those of the values that it can send from its memory."""
-
-    heads: tuple[BlockKey, ...]
-    namespace: Namespace
-    max_blocks: int
-
-
-@dataclass(frozen=True, slots=True)
 class HeldValues:
     """The size in bytes or the code of each requested value, and the blocks of those that have a size, in the same order."""
 

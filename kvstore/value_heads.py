@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import compress
 from typing import NamedTuple
 
@@ -30,8 +29,6 @@ __all__ = [
     "MARKER_BYTES",
     "NONCE_BYTES",
     "Header",
-    "ListValues",
-    "ListedValues",
     "get_marker",
     "is_head",
     "mark_head",
@@ -97,30 +94,6 @@ class Version(NamedTuple):
     stamp: int
     alias: BlockKey | None
     is_immutable: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ListValues:
-    """Requests one page of the keys of a tenant's key-value entries, starting after the key ``after``.
-
-    ``marker`` selects the tenant. It is a four-byte tag that the tenant's client embeds in every key.
-    """
-
-    marker: bytes
-    after: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class ListedValues:
-    """One page of a listing of the byte strings (values) that clients have stored.
-
-    Attributes:
-        heads: The key of each value's first block, in ascending order. It is empty after the last page.
-        may_have_peers: Set after the last page if other pools may also have such values, or the directory could not be queried.
-    """
-
-    heads: tuple[BlockKey, ...] = ()
-    may_have_peers: bool = False
 
 
 def count_blocks(nbytes: int, block_bytes: int) -> int:

@@ -96,21 +96,6 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.DrainRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DrainResponse.FromString,
                 _registered_method=True)
-        self.TakeOver = channel.unary_stream(
-                '/kvferry.v1.DaemonService/TakeOver',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.TakeOverRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.TakeOverResponse.FromString,
-                _registered_method=True)
-        self.ReadBlocks = channel.unary_unary(
-                '/kvferry.v1.DaemonService/ReadBlocks',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksResponse.FromString,
-                _registered_method=True)
-        self.FindValues = channel.unary_unary(
-                '/kvferry.v1.DaemonService/FindValues',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.FromString,
-                _registered_method=True)
         self.CopyPrompt = channel.unary_stream(
                 '/kvferry.v1.DaemonService/CopyPrompt',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.CopyPromptRequest.SerializeToString,
@@ -238,28 +223,6 @@ class DaemonServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def TakeOver(self, request, context):
-        """Accept a prefix from a draining node. The only response is a ticket for the missing blocks, and the stream ends when they are
-        cached. Cancellation revokes the grant.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ReadBlocks(self, request, context):
-        """Write cached blocks into the caller's grant. Nothing is written if any of them is missing.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def FindValues(self, request, context):
-        """Return the block keys of values that ReadBlocks can send from memory.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def CopyPrompt(self, request, context):
         """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy.
         """
@@ -371,21 +334,6 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.Drain,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DrainRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.DrainResponse.SerializeToString,
-            ),
-            'TakeOver': grpc.unary_stream_rpc_method_handler(
-                    servicer.TakeOver,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.TakeOverRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.TakeOverResponse.SerializeToString,
-            ),
-            'ReadBlocks': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReadBlocks,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ReadBlocksResponse.SerializeToString,
-            ),
-            'FindValues': grpc.unary_unary_rpc_method_handler(
-                    servicer.FindValues,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.SerializeToString,
             ),
             'CopyPrompt': grpc.unary_stream_rpc_method_handler(
                     servicer.CopyPrompt,
@@ -760,87 +708,6 @@ class DaemonService(object):
             _registered_method=True)
 
     @staticmethod
-    def TakeOver(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/kvferry.v1.DaemonService/TakeOver',
-            kvferry_dot_proto_dot_daemon__pb2.TakeOverRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.TakeOverResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReadBlocks(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.DaemonService/ReadBlocks',
-            kvferry_dot_proto_dot_daemon__pb2.ReadBlocksRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.ReadBlocksResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FindValues(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.DaemonService/FindValues',
-            kvferry_dot_proto_dot_daemon__pb2.FindValuesRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.FindValuesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def CopyPrompt(request,
             target,
             options=(),
@@ -1145,11 +1012,6 @@ class AttachmentServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.FromString,
                 _registered_method=True)
-        self.ListValues = channel.unary_unary(
-                '/kvferry.v1.AttachmentService/ListValues',
-                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
-                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.FromString,
-                _registered_method=True)
         self.RemoveValues = channel.unary_unary(
                 '/kvferry.v1.AttachmentService/RemoveValues',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
@@ -1312,13 +1174,6 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListValues(self, request, context):
-        """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def RemoveValues(self, request, context):
         """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated.
         """
@@ -1433,11 +1288,6 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.AwaitHolders,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.SerializeToString,
-            ),
-            'ListValues': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListValues,
-                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.FromString,
-                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.SerializeToString,
             ),
             'RemoveValues': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveValues,
@@ -2013,33 +1863,6 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/AwaitHolders',
             kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.AwaitHoldersResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListValues(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/kvferry.v1.AttachmentService/ListValues',
-            kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
-            kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

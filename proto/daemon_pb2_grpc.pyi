@@ -61,14 +61,6 @@ class DaemonServiceStub:
     """Drain the whole sidecar: reject new work, finish requests, migrate cached blocks and exit. Streams the progress. The drain
     continues if the call is cancelled, and a later call replaces the timeout.
     """
-    TakeOver: _grpc.UnaryStreamMultiCallable[_daemon_pb2.TakeOverRequest, _daemon_pb2.TakeOverResponse]
-    """Accept a prefix from a draining node. The only response is a ticket for the missing blocks, and the stream ends when they are
-    cached. Cancellation revokes the grant.
-    """
-    ReadBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ReadBlocksRequest, _daemon_pb2.ReadBlocksResponse]
-    """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
-    FindValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FindValuesRequest, _daemon_pb2.FindValuesResponse]
-    """Return the block keys of values that ReadBlocks can send from memory."""
     CopyPrompt: _grpc.UnaryStreamMultiCallable[_daemon_pb2.CopyPromptRequest, _daemon_pb2.CopyPromptResponse]
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]
@@ -117,14 +109,6 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Drain the whole sidecar: reject new work, finish requests, migrate cached blocks and exit. Streams the progress. The drain
     continues if the call is cancelled, and a later call replaces the timeout.
     """
-    TakeOver: _aio.UnaryStreamMultiCallable[_daemon_pb2.TakeOverRequest, _daemon_pb2.TakeOverResponse]  # type: ignore[assignment]
-    """Accept a prefix from a draining node. The only response is a ticket for the missing blocks, and the stream ends when they are
-    cached. Cancellation revokes the grant.
-    """
-    ReadBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ReadBlocksRequest, _daemon_pb2.ReadBlocksResponse]  # type: ignore[assignment]
-    """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
-    FindValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FindValuesRequest, _daemon_pb2.FindValuesResponse]  # type: ignore[assignment]
-    """Return the block keys of values that ReadBlocks can send from memory."""
     CopyPrompt: _aio.UnaryStreamMultiCallable[_daemon_pb2.CopyPromptRequest, _daemon_pb2.CopyPromptResponse]  # type: ignore[assignment]
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]  # type: ignore[assignment]
@@ -244,32 +228,6 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def TakeOver(
-        self,
-        request: _daemon_pb2.TakeOverRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_daemon_pb2.TakeOverResponse], _abc.AsyncIterator[_daemon_pb2.TakeOverResponse]]:
-        """Accept a prefix from a draining node. The only response is a ticket for the missing blocks, and the stream ends when they are
-        cached. Cancellation revokes the grant.
-        """
-
-    @_abc_1.abstractmethod
-    def ReadBlocks(
-        self,
-        request: _daemon_pb2.ReadBlocksRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.ReadBlocksResponse, _abc.Awaitable[_daemon_pb2.ReadBlocksResponse]]:
-        """Write cached blocks into the caller's grant. Nothing is written if any of them is missing."""
-
-    @_abc_1.abstractmethod
-    def FindValues(
-        self,
-        request: _daemon_pb2.FindValuesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.FindValuesResponse, _abc.Awaitable[_daemon_pb2.FindValuesResponse]]:
-        """Return the block keys of values that ReadBlocks can send from memory."""
-
-    @_abc_1.abstractmethod
     def CopyPrompt(
         self,
         request: _daemon_pb2.CopyPromptRequest,
@@ -384,8 +342,6 @@ class AttachmentServiceStub:
     """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
     call fails as overloaded and is to be repeated.
     """
-    ListValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]
-    """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
@@ -444,8 +400,6 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
     call fails as overloaded and is to be repeated.
     """
-    ListValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]  # type: ignore[assignment]
-    """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
     RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
     """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
@@ -627,14 +581,6 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Wait until the other sidecars have dropped the versions that the caller has deleted or replaced. While that takes longer, the
         call fails as overloaded and is to be repeated.
         """
-
-    @_abc_1.abstractmethod
-    def ListValues(
-        self,
-        request: _daemon_pb2.ListValuesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_daemon_pb2.ListValuesResponse, _abc.Awaitable[_daemon_pb2.ListValuesResponse]]:
-        """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
 
     @_abc_1.abstractmethod
     def RemoveValues(

@@ -290,7 +290,7 @@ class Sidecar:
             node.stalls = self._stalls
             node.holds.max_retention_seconds = config.max_retention
             directory = self._directory if purpose.holds_kv else EmbeddedDirectory(SystemClock())
-            services = PoolServices(node, directory, self._channels, SystemRandom(), self._connector.send_pull)
+            services = PoolServices(node, directory, SystemRandom(), self._connector.send_pull)
             if purpose.holds_kv:
                 services.on_attach = partial(self._refusals.record, name)
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
@@ -348,7 +348,7 @@ class Sidecar:
             (api.REMOVE_VALUES, self._ordering.remove_values),
         ]
         if not pool_id.purpose.holds_kv:
-            handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
+            attachment = with_low_priority(attachment, self._is_moving_kv)
         self._handlers[pool_id.name] = {method.method: handler for method, handler in handlers}
         await self._servers.enter_async_context(serve_framed(pool.sockets.path, attachment))
         # Drain is also served on the Unix socket, for the engine container's preStop hook. So is the eviction of bad blocks.

@@ -54,13 +54,9 @@ class KeyPattern:
 _TAILS = KeyPattern.marked_by(mark_tail)
 
 
-def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
-    """Filter the disk ``slots`` to those that hold the first block of a prompt, with a key that sorts after ``after``.
-
-    Only the first 8 bytes of the keys are compared, and ties are included.
-    """
-    rows = index.slots.rows[slots]
-    return slots[~has_parent(rows) & (rows[:, KEY].byteswap() >= np.uint64(int.from_bytes(after[:8].ljust(8, b"\0"))))]
+def select_roots(index: DiskIndex, slots: Slots) -> Slots:
+    """Filter the disk ``slots`` to those that hold the first block of a prompt."""
+    return slots[~has_parent(index.slots.rows[slots])]
 
 
 def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:

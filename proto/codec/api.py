@@ -15,7 +15,6 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import Holder, InventoryDigest, Replica
 from kvferry.kvstore.order.messages import Erasure, RecentErase, RemovedValues
 from kvferry.kvstore.value_batches import DeletedValues, HeldValues
-from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.node import NodeStatus
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
 from kvferry.proto.codec import messages, order, values
@@ -50,7 +49,6 @@ __all__ = [
     "LIST_NODES",
     "LIST_POOLS",
     "LIST_PROMPTS",
-    "LIST_VALUES",
     "LOCATE",
     "LOCATE_BLOCKS",
     "LOCATE_CHANNEL",
@@ -64,14 +62,12 @@ __all__ = [
     "PREFILL",
     "PROBE_BLOCKS",
     "PUSH",
-    "READ_BLOCKS",
     "RELEASE",
     "REPORT_INVENTORY",
     "RESERVE",
     "RESERVE_PART",
     "REVOKE_GRANT",
     "SEAL",
-    "TAKE_OVER",
     "WITHDRAW",
 ]
 
@@ -107,9 +103,6 @@ MAP_BLOCKS = _define(_DAEMON, "MapBlocks", MapBlocks, tuple[TierMap, ...])
 PIN_PROMPT = _define(_DAEMON, "PinPrompt", control.PinPrompt, int)
 EVICT_PROMPT = _define(_DAEMON, "EvictPrompt", messages.EVICT_PROMPT, int)
 DRAIN = _define(_DAEMON, "Drain", messages.DRAIN, control.DrainProgress)
-TAKE_OVER = _define(_DAEMON, "TakeOver", messages.TAKE_OVER, Ticket, Stage.GRANT)
-READ_BLOCKS = _define(_DAEMON, "ReadBlocks", messages.READ_BLOCKS, control.BlocksRead, Stage.PREFILL)
-FIND_VALUES = _define(_DAEMON, "FindValues", values.FIND_VALUES, values.FOUND_VALUES)
 COPY_PROMPT = _define(_DAEMON, "CopyPrompt", control.CopyPrompt, control.CopyProgress)
 FETCH_BLOCKS = _define(_DAEMON, "FetchBlocks", messages.FETCH_BLOCKS, int)
 PREFETCH = _define(_DAEMON, "Prefetch", messages.PREFETCH, control.Empty)
@@ -139,7 +132,6 @@ RESERVE_VALUES = _define(_ATTACHMENT, "ReserveValues", values.RESERVE_VALUES, He
 COMMIT_VALUES = _define(_ATTACHMENT, "CommitValues", values.COMMIT_VALUES, tuple[BlockKey, ...])
 DELETE_VALUES = _define(_ATTACHMENT, "DeleteValues", values.DELETE_VALUES, DeletedValues)
 AWAIT_HOLDERS = _define(_ATTACHMENT, "AwaitHolders", order.AWAIT_HOLDERS, control.Empty)
-LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
 REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 
 GET_HANDOFF = _define(_CONNECTOR, "GetHandoff", RequestId, HandoffReport)

@@ -48,7 +48,6 @@ __all__ = [
     "PREFILL_OUTPUT",
     "PROBE_BLOCKS",
     "PUSH",
-    "READ_BLOCKS",
     "REPORT_INVENTORY",
     "RESERVE",
     "RESERVED",
@@ -56,7 +55,6 @@ __all__ = [
     "RESERVE_PART",
     "SAMPLING",
     "SEAL",
-    "TAKE_OVER",
     "TOKEN",
     "USE",
     "read_retention",
@@ -169,21 +167,6 @@ OPEN_GRANT = derive(
 )
 DRAIN = derive(
     daemon_pb2.DrainRequest, control.Drain, (lambda m: m.timeout_seconds >= 0, "the drain timeout must not be negative")
-)
-TAKE_OVER = derive(
-    daemon_pb2.TakeOverRequest,
-    control.TakeOver,
-    (lambda m: m.request and m.timeout_seconds > 0, "a migration needs a request ID and a positive timeout"),
-    stamp=read_stamp,
-    request=read_name,
-    keys=read_keys,
-)
-READ_BLOCKS = derive(
-    daemon_pb2.ReadBlocksRequest,
-    control.ReadBlocks,
-    (lambda m: m.keys and m.ticket.grant.request, "a read needs a request ID and at least one key"),
-    namespace=read_name,
-    heads=read_keys,
 )
 FETCH_BLOCKS = derive(
     daemon_pb2.FetchBlocksRequest,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.value_batches import MAX_VALUES, CommitValues, DeleteValues, FindValues, LeaseValues, ReserveValues
+from kvferry.kvstore.value_batches import MAX_VALUES, CommitValues, DeleteValues, LeaseValues, ReserveValues
 from kvferry.proto import daemon_pb2, directory_pb2
 from kvferry.proto.codec.derive import derive
 from kvferry.proto.codec.messages import read_retention
@@ -32,6 +32,4 @@ RESERVE_VALUES = derive(
 )
 COMMIT_VALUES = derive(daemon_pb2.CommitValuesRequest, CommitValues, owner=read_name, heads=_read_heads)
 DELETE_VALUES = derive(daemon_pb2.DeleteValuesRequest, DeleteValues, keys=_read_heads)
-FIND_VALUES = derive(daemon_pb2.FindValuesRequest, FindValues, heads=_read_heads, namespace=read_name)
-FOUND_VALUES = derive(daemon_pb2.FindValuesResponse, tuple[BlockKey, ...], keys=read_keys)
 LOCATE_EACH = derive(directory_pb2.LocateEachRequest, tuple[BlockKey, ...], keys=_read_heads)

@@ -39,7 +39,6 @@ _SPECIAL: dict[str, Any] = {
     "ReportInventoryRequest.stored": b"a key of 16 byte",
     "ReportInventoryRequest.removed": b"another, as long",
     "LocateRequest.keys": b"a key of 16 byte",
-    "TakeOverRequest.keys": b"a key of 16 byte",
     "LeaseRequest.keys": b"a key of 16 byte",
     "ReserveRequest.keys": b"a key of 16 byte",
     "ReservePartRequest.keys": b"a key of 16 byte",
@@ -47,7 +46,6 @@ _SPECIAL: dict[str, Any] = {
     "DeleteBlocksRequest.keys": b"a key of 16 byte",
     "PrefetchRequest.keys": b"a key of 16 byte",
     "CommitRequest.keys": b"a key of 16 byte",
-    "ReadBlocksRequest.heads": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
 _RPCS = [getattr(module, name) for module in (api, links) for name in sorted(module.__all__)]

@@ -86,7 +86,7 @@ def _strategy(value: type) -> st.SearchStrategy[Any]:
         return st.lists(st.tuples(_UINT32, st.binary()), max_size=3).map(
             lambda pairs: control.Seal(OwnerId("o"), tuple(BlockId(b) for b, _ in pairs), tuple(k for _, k in pairs))  # type: ignore[misc]
         )
-    if value in (control.FetchBlocks, control.TakeOver):
+    if value is control.FetchBlocks:
         return st.builds(value, keys=st.lists(st.binary(min_size=16, max_size=16), min_size=1).map(tuple))
     return st.from_type(value)
 
@@ -102,7 +102,6 @@ VALUES: dict[str, type] = {
     "Decode": control.DecodeWork,
     "Announce": control.Announce,
     "Drain": control.Drain,
-    "TakeOver": control.TakeOver,
     "FindBlocks": control.FindBlocks,
     "CopyPrompt": control.CopyPrompt,
     "FetchBlocks": control.FetchBlocks,
@@ -163,8 +162,7 @@ def test_every_error_reason_has_a_grpc_code_and_every_rpc_matches_its_proto_defi
     ("method", "places"),
     [
         (api.OPEN_GRANT, ["request", "namespace"]),
-        (api.TAKE_OVER, ["request", "source.node", "source.incarnation"]),
-        (api.READ_BLOCKS, ["ticket.grant.request", "ticket.target.node"]),
+        (api.FETCH_BLOCKS, ["source.node", "source.incarnation"]),
     ],
     ids=lambda value: getattr(value, "method", None),
 )
@@ -181,7 +179,7 @@ def test_rpc_request_with_a_name_over_256_characters_is_refused(method: rpc.Rpc[
             method.request.read(message)
 
 
-@pytest.mark.parametrize("method", [api.TAKE_OVER, api.FETCH_BLOCKS], ids=lambda method: method.method)
+@pytest.mark.parametrize("method", [api.FETCH_BLOCKS], ids=lambda method: method.method)
 def test_rpc_request_with_a_block_key_that_is_not_16_bytes_is_refused(method: rpc.Rpc[Any, Any]) -> None:
     """The directory would refuse every report of a node that has such a block."""
     example = next(each.example for each in kinds() if each.name == f"{method.method}.request")

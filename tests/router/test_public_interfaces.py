@@ -47,7 +47,6 @@ def list_defined(tree):
 def test_no_private_module_or_name_is_imported(nodes):
     names = [alias.name for _, node in select(nodes, ast.Import) for alias in node.names]
     names += [f"{node.module}.{alias.name}" for _, node in select(nodes, ast.ImportFrom) for alias in node.names]
-    names = [name.removeprefix("kvferry._released.") for name in names]  # That package is our own.
     # The submodules of asyncio and uvloop are undocumented.
     assert [name for name in names if any(map(is_private, name.split("."))) or re.match(r"(asyncio|uvloop)\.\w+\.", name)] == []
 

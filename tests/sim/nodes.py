@@ -228,7 +228,7 @@ class Host:
         connector = ConnectorService(
             channels, port, address.incarnation, None, stalls, lambda _, *pull: services.serve_pull(*pull)
         )
-        services = PoolServices(node, directory, channels, self._chance, connector.send_pull)
+        services = PoolServices(node, directory, self._chance, connector.send_pull)
         drain = Drain(node, services.migration, self._clock)
         self._control.listen(process, node.control, [services.build_daemon_handlers(drain), connector.inbound_handlers()])
         self._control.listen(process, f"unix:{place.name}/control.sock", [services.build_attachment_handlers()])

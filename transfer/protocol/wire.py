@@ -57,6 +57,7 @@ from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 __all__ = [
     "HEAD_BYTES",
     "MAX_REGIONS",
+    "VERSION",
     "Checksums",
     "Fail",
     "Frame",
@@ -85,7 +86,8 @@ MAX_REGIONS = 64
 Their file descriptors and the three of the shared-memory ring must fit in one Unix socket message (SCM_MAX_FD is 253).
 """
 
-_MAGIC = b"KVFY03"
+VERSION = "03"
+_MAGIC = f"KVFY{VERSION}".encode()
 _HEADER = struct.Struct("<6sHI")
 HEAD_BYTES = _HEADER.size
 _DIGEST_BYTES = 8

@@ -167,20 +167,19 @@ class Catalog:
                 pending += await self._list_children(key)
             await self._pause_if_due()
 
-    async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
+    async def scan_heads(self, marker: bytes) -> AsyncIterator[list[BlockKey]]:
         """List the byte strings (values) that a tenant's clients have stored, by yielding batches of their first blocks' keys.
 
         A key appears twice if its block is both in memory and on disk.
 
         Args:
             marker: The bytes within a key that identify the tenant.
-            after: Keys that sort before this one may be skipped.
         """
         async for keys in pace(self._pool.scan_roots(), _ROOT_SCANS_AT_ONCE):
             yield select_marked(keys, marker)
         if len(marker) == MARKER_BYTES and self._disk is not _NO_DISK:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):
-                yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])
+                yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots)])
 
     async def list_prompts(self, wanted: ListPrompts, now: float) -> StoredPrompts:
         """List the stored prefixes that match ``wanted``.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvferry import security
 from kvferry.errors import KvferryError, ProtocolError, Reason
-from kvferry.kvstore.daemon.handoff.pulls import SERVES_PULLS, PullCall, ServedPulls, ServePull
+from kvferry.kvstore.daemon.handoff.pulls import PullCall, PullPart, ServedPulls, ServePull
 from kvferry.node import Refusal
 from kvferry.proto.codec.handoff import decode_ticket
 from kvferry.transfer.exchange.channel import Channel, Watchdog
@@ -25,6 +25,7 @@ from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_client_in_steps
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, read_frame, set_options
 from kvferry.transfer.protocol.steps import Steps, wait_for_frame
+from kvferry.transfer.protocol.wire import VERSION
 from kvferry.transfer.receive.acceptor import ACCEPTOR
 from kvferry.types import RequestId
 
@@ -34,18 +35,18 @@ log = logging.getLogger(__name__)
 
 _MAX_CALLERS = 1024
 
-_FromPeer = Call | PullCall | Cancel | Ping
+_FromPeer = Call | PullCall | PullPart | Cancel | Ping
 
 
 class Callers:
     """Accepts the connections on which other sidecars request KV, and passes each request to ``submit``.
 
-    ``target`` is the service name by which they address this listener on the data port. ``serve_pull`` serves their
-    pulls of cached blocks. Event loop only.
+    ``target`` is the service name by which they address this listener on the data port. It ends in the protocol's
+    version. ``serve_pull`` serves their pulls of cached blocks. Event loop only.
     """
 
     def __init__(self, target: str, submit: Submit, serve_pull: ServePull | None = None) -> None:
-        self.target = target + SERVES_PULLS if serve_pull else target
+        self.target = f"{target}+{VERSION}"
         self._serve_pull = serve_pull or _refuse_pull
         self._submit = submit
         self._callers: set[_Caller] = set()
@@ -138,6 +139,8 @@ class _Caller:
                 self._pulls.cancel(message.id)
             elif type(message) is PullCall:
                 self._pulls.start(message)
+            elif type(message) is PullPart:
+                self._pulls.add_part(message)
             elif type(message) is Call:
                 if message.id in self._calls:
                     raise ProtocolError(f"call {message.id} is already in flight")

@@ -23,9 +23,9 @@ from kvferry import security
 from kvferry.common import logs, tracing
 from kvferry.common.waiting import shield
 from kvferry.control import Empty
-from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, VersionMismatchError, Where
 from kvferry.handoff import Ticket
-from kvferry.kvstore.daemon.handoff.pulls import MAX_KEYS, SERVES_PULLS, PullAnswer, PullCall, StorePull
+from kvferry.kvstore.daemon.handoff.pulls import PART_KEYS, PullAnswer, PullCall, PullPart, StorePull
 from kvferry.kvstore.daemon.threads import in_setup_thread
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -36,7 +36,7 @@ from kvferry.transfer.exchange.records import seal_record
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.transfer.protocol.authentication import Cipher, authenticate_server
 from kvferry.transfer.protocol.sockets import parse_host_port, receive_into, set_options
-from kvferry.transfer.protocol.wire import StartTls, encode
+from kvferry.transfer.protocol.wire import VERSION, StartTls, encode
 from kvferry.types import DevicePath
 
 __all__ = ["Peers"]
@@ -46,8 +46,6 @@ log = logging.getLogger(__name__)
 _CONNECT_SECONDS = 5.0
 _RETRY_SECONDS = 5.0  # The pause between attempts to reach a peer's data port.
 _IDLE_SECONDS = 600.0
-# How long a pull waits for a channel to open. An unreachable data port takes seconds to fail, and a pull does not need it.
-_OPENING_SECONDS = 0.1
 
 
 class _Peer:
@@ -56,7 +54,7 @@ class _Peer:
         self._on_stall = on_stall
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.pulls: dict[int, asyncio.Future[PullAnswer]] = {}
-        self.serves_pulls = False
+        self.long_pull = asyncio.Lock()  # Held while the parts of a long pull are sent.
         # Done once the first attempt to open the channel has ended, with its error if the peer did not respond at all.
         self.tried: asyncio.Future[KvferryError | None] = asyncio.get_running_loop().create_future()
         self.outbox: list[Call | Cancel] = []
@@ -117,33 +115,35 @@ class Peers:
         self._unflushed.add(peer)
         return partial(self._loop.call_soon_threadsafe, self._cancel, peer, number)
 
-    async def pull(self, target: str, pull: StorePull, ticket: Ticket | None) -> PullAnswer | None:
-        """Send a pull to the pool at ``HOST:PORT#POOL`` and return its answer, or None if the channel cannot carry the pull.
+    async def pull(self, target: str, pull: StorePull, ticket: Ticket | None) -> PullAnswer:
+        """Send a pull to the pool at ``HOST:PORT#POOL`` and return its answer.
 
         Raises KvferryError if the pull fails. Cancellation aborts it.
         """
         address, _, route = target.partition("#")
-        if pull.num_keys > MAX_KEYS:
-            return None
         peer = self._find_or_connect(address)
         peer.used_at = self._loop.time()
         if not peer.tried.done():
-            await asyncio.wait({peer.tried}, timeout=_OPENING_SECONDS)
-            if peer.tried.done() and (error := peer.tried.result()) is not None:
-                raise copy.copy(error)
-        if peer.channel is None or not peer.channel.is_open or not peer.serves_pulls:
-            return None
+            await asyncio.wait({peer.tried})
+        channel = peer.channel
+        if channel is None or not channel.is_open:
+            lost = PeerUnavailableError("the pull lost its peer's sidecar", where=Where(peer=address))
+            raise copy.copy(peer.port_error or peer.tried.result() or lost)
         number = next(self._numbers)
         pool = encode_pool(ticket) if ticket else b""
         call = PullCall(number, route, pull, ticket.grant if ticket else None, pool, tracing.get_headers() or None)
         answered: asyncio.Future[PullAnswer] = self._loop.create_future()
         peer.pulls[number] = answered
-        peer.channel.send([call])
         try:
+            if len(pull.keys) > PART_KEYS:
+                async with peer.long_pull:
+                    await _send_in_parts(channel, call)
+            else:
+                channel.send([call])
             answer = await answered
         finally:
             if peer.pulls.pop(number, None) is not None:
-                peer.channel.send([Cancel(number)])
+                channel.send([Cancel(number)])
         if answer.error is not None:
             raise copy.copy(answer.error)
         return answer
@@ -254,7 +254,12 @@ class Peers:
             raise
         finally:
             peer.freeze_error = None
-        data_address = located.partition("@")[2]
+        name, _, data_address = located.partition("@")
+        if not name.endswith(f"+{VERSION}"):
+            what = "the peer uses a different version of the data-plane protocol"
+            raise VersionMismatchError(
+                what, where=Where(peer=peer.address), hint="Run the same version of kvferry on both sides."
+            )
         self._note_data_address(peer.address, data_address)
         opening = in_setup_thread(peer.address, partial(_open_socket, located))
         try:
@@ -274,7 +279,6 @@ class Peers:
             log.info("a peer's data port is reachable again: %s", logs.shown(peer=peer.address, data=data_address))
             peer.port_error = None
             self._on_change()
-        peer.serves_pulls = SERVES_PULLS in located.partition("@")[0]
         lose = partial(self._lose_channel, peer)
         peer.channel = Channel(sock, Answer | PullAnswer | Ping, partial(self._receive, peer), lose, cipher, is_remote=True)
         self._stalls.watch(data_address, sock, peer)
@@ -334,6 +338,16 @@ class Peers:
         peer.end_attempt(cause)
         for number in list(peer.pulls):
             _end_pull(peer, number, PullAnswer(error=cause))
+
+
+async def _send_in_parts(channel: Channel, call: PullCall) -> None:
+    """Send a long pull, and let other requests pass between its parts."""
+    keys = call.pull.keys
+    *leading, last = (keys[first : first + PART_KEYS] for first in range(0, len(keys), PART_KEYS))
+    for part in leading:
+        channel.send([PullPart(call.id, part)])
+        await asyncio.sleep(0)
+    channel.send([replace(call, pull=replace(call.pull, keys=last))])
 
 
 def _end_pull(peer: _Peer, number: int, answer: PullAnswer) -> None:

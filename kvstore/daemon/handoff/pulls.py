@@ -1,8 +1,5 @@
 """Carries *pulls*, which request blocks from another sidecar's cache, on the channel that also carries hand-off requests.
 
-A sidecar of release 0.7 or earlier closes its channel on a message that it does not know. A sidecar that serves pulls therefore
-says so in the name of its channel, which a peer learns before it connects.
-
 An invalid or failed pull gets an error as its answer, and never closes the channel.
 """
 
@@ -27,11 +24,9 @@ from kvferry.transfer.exchange.messages import Message
 
 log = logging.getLogger(__name__)
 
-SERVES_PULLS = "+pulls"
-"""Part of the name of a channel that serves pulls."""
-
-MAX_KEYS = 1 << 14
-"""The maximum number of keys in a message, about 300 KB. A longer pull would delay hand-off requests, and goes by gRPC."""
+PART_KEYS = 1 << 14
+"""The maximum number of keys of one kind in a message, about 300 KB. A longer message would delay hand-off requests."""
+_MAX_KEYS = 1 << 18
 
 
 class StorePull(Struct, frozen=True, omit_defaults=True):
@@ -58,10 +53,12 @@ class StorePull(Struct, frozen=True, omit_defaults=True):
     saved_seconds: float | None = None
     idle_seconds: float = 0.0
 
-    @property
-    def num_keys(self) -> int:
-        """An upper bound on the keys in this request, and in its answer."""
-        return len(self.keys) + len(self.heads) + self.max_blocks
+
+class PullPart(Message, frozen=True, tag=42):
+    """Carries leading keys of the long pull ``id``, ahead of its :class:`PullCall`. The parts of two pulls never alternate."""
+
+    id: int
+    keys: tuple[BlockKey, ...]
 
 
 class PullCall(Message, frozen=True, tag=40):
@@ -104,11 +101,23 @@ class ServedPulls:
         self._serve = serve
         self._send = send
         self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._long_id = 0
+        self._leading_keys: list[BlockKey] = []
 
     def __len__(self) -> int:
         return len(self._tasks)
 
+    def add_part(self, part: PullPart) -> None:
+        if part.id != self._long_id:
+            self._long_id = part.id
+            self._leading_keys = []
+        if len(self._leading_keys) <= _MAX_KEYS:  # Otherwise the pull will be refused.
+            self._leading_keys += part.keys
+
     def start(self, call: PullCall) -> None:
+        if call.id == self._long_id:
+            call = replace(call, pull=replace(call.pull, keys=(*self._leading_keys, *call.pull.keys)))
+            self._leading_keys = []
         if call.id in self._tasks:
             self._send([PullAnswer(error=ProtocolError(f"pull {call.id} is already in flight"), id=call.id)])
             return
@@ -146,8 +155,10 @@ class ServedPulls:
 
 def _validate(pull: StorePull) -> None:
     """Raise ProtocolError unless a peer's pull is within the limits."""
-    if pull.max_blocks < 0 or pull.num_keys > MAX_KEYS or not (pull.keys or pull.heads):
-        raise ProtocolError("the pull is invalid", why=f"it must have 1 to {MAX_KEYS} keys")
+    if not 0 < len(pull.keys) + len(pull.heads) <= _MAX_KEYS:
+        raise ProtocolError("the pull is invalid", why=f"it must have 1 to {_MAX_KEYS} keys")
+    if not 0 <= pull.max_blocks <= PART_KEYS:
+        raise ProtocolError("the pull is invalid", why=f"its answer may have at most {PART_KEYS} keys")
     if not (pull.seconds >= 0 and pull.idle_seconds >= 0):
         raise ProtocolError("the pull is invalid", why="its timeouts must not be negative")
     try:

@@ -14,7 +14,6 @@ from functools import cached_property, partial
 from itertools import count, pairwise
 from typing import TypeAlias
 
-from kvferry._released.pull_calls import pull_by_rpc
 from kvferry.control import OpenGrant
 from kvferry.errors import OverloadedError
 from kvferry.handoff import Ticket
@@ -29,10 +28,9 @@ from kvferry.kvstore.daemon.replication.progress import Patience, require_progre
 from kvferry.kvstore.daemon.tiers.costs import Backlog, ReadCounters
 from kvferry.kvstore.daemon.transfers.incoming import IncomingTransfers
 from kvferry.node import NodeInfo
-from kvferry.proto.codec.channels import Channels
 from kvferry.types import OwnerId, RequestId, decode_owner
 
-SendPull: TypeAlias = Callable[[str, StorePull, Ticket | None], Awaitable[PullAnswer | None]]
+SendPull: TypeAlias = Callable[[str, StorePull, Ticket | None], Awaitable[PullAnswer]]
 """Sends a pull to the pool at ``HOST:PORT#POOL`` on the hand-off channel. It returns None if that channel cannot carry it."""
 
 _RETRY_SECONDS = 0.1
@@ -109,12 +107,10 @@ class Puller:
     DeadlineExceededError if it takes too long or makes no progress.
 
     Attributes:
-        channels: Carry a pull as gRPC calls if the hand-off channel cannot, as to a sidecar of an earlier release.
         describe: Returns the pool's directory entry.
     """
 
-    send_pull: SendPull | None
-    channels: Channels
+    send_pull: SendPull
     describe: Callable[[], NodeInfo]
     state: PoolState
     holds: Holds
@@ -202,8 +198,7 @@ class Puller:
     async def _request(self, target: str, pull: StorePull, ticket: Ticket | None, patience: Patience) -> PullAnswer:
         while True:
             try:
-                answer = await self.send_pull(target, pull, ticket) if self.send_pull else None
-                return answer or await pull_by_rpc(self.channels.to(target), target, pull, ticket)
+                return await self.send_pull(target, pull, ticket)
             except OverloadedError:  # The peer has sent nothing, so the ticket is still valid.
                 if patience is not Patience.CLIENT:
                     raise

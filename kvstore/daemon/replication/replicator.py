@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -188,17 +188,14 @@ class Fetcher:
         finally:
             self._num_in_flight -= 1
 
-    async def find_source(
-        self, address: NodeAddress, is_acceptable: Callable[[NodeInfo], bool] = lambda info: True
-    ) -> NodeInfo | None:
-        """Return the directory's entry for ``address``, if it has an acceptable one."""
+    async def _find_source(self, address: NodeAddress) -> NodeInfo | None:
         source = self._source
-        if source is None or source.address != address or not is_acceptable(source):
+        if source is None or source.address != address:
             source = next((info for info in await self.directory.nodes() if info.address == address), None)
             self._source = source
-        return source if source is not None and is_acceptable(source) else None
+        return source
 
-    async def admit(
+    async def _admit(
         self, source: NodeInfo, keys: Sequence[BlockKey], stamp: int, namespace: Namespace
     ) -> tuple[Sequence[BlockKey], bool]:
         """Return which of the blocks that ``source`` offers to accept, and whether it knows of all deletions."""
@@ -207,10 +204,10 @@ class Fetcher:
         return accepted, await self.gate.require_source(source, namespace)  # An erase may have begun meanwhile.
 
     async def _fetch(self, request: FetchBlocks, seconds: float) -> int:
-        source = await self.find_source(request.source)
+        source = await self._find_source(request.source)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")
-        keys, is_current = await self.admit(source, request.keys, request.stamp, request.namespace)
+        keys, is_current = await self._admit(source, request.keys, request.stamp, request.namespace)
         if len(keys) < len(request.keys):
             return 0
         if request.spare_only:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from kvferry.common.logs import shown
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, ProtocolError
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace
-from kvferry.kvstore.daemon.handoff.pulls import PullAnswer, StorePull
+from kvferry.kvstore.daemon.handoff.pulls import PART_KEYS, PullAnswer, StorePull
 from kvferry.kvstore.daemon.order.gate import Gate
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
@@ -90,7 +90,7 @@ class ValueReader:
     async def _read(self, peer: NodeInfo, heads: Sequence[BlockKey], namespace: Namespace, max_blocks: int) -> None:
         store = self.state.generation.store
         is_current = await self.gate.require_source(peer, namespace)
-        max_blocks = min(max_blocks, _MAX_BYTES // store.layout.block_bytes)
+        max_blocks = min(max_blocks, _MAX_BYTES // store.layout.block_bytes, PART_KEYS)
         idle_seconds = Patience.CLIENT.compute_timeout()
         pull = StorePull(MAX_READ_SECONDS, (), namespace, tuple(heads), max_blocks, idle_seconds=idle_seconds)
         size = self._sizes[0]

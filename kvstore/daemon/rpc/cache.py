@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Coroutine
 from functools import partial
 from random import Random
 
-from kvferry._released.pull_handlers import ReleasedPulls
-from kvferry._released.value_listing import list_values
 from kvferry.control import Empty, OpenGrant, Prefetch
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
@@ -32,7 +30,6 @@ from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.framed import Shortcut
 from kvferry.types import OwnerId
 
@@ -42,9 +39,7 @@ __all__ = ["CacheServices"]
 class CacheServices:
     """The handlers and background tasks that only a cache pool has: allocation, restores, replication and migration."""
 
-    def __init__(
-        self, node: CachePool, directory: Directory, channels: Channels, random: Random, send_pull: SendPull | None = None
-    ) -> None:
+    def __init__(self, node: CachePool, directory: Directory, random: Random, send_pull: SendPull) -> None:
         self._node = node
         self.members = Members(node, self._release)
         self._joint_writes = JointWrites(self._release, state=node.state, pending_writes=node.pending_writes)
@@ -52,7 +47,6 @@ class CacheServices:
         self._replicator = Replicator(directory, random, state=node.state, gate=node.gate, reads=node.reads)
         puller = Puller(
             send_pull=send_pull,
-            channels=channels,
             describe=node.describe,
             state=node.state,
             holds=node.holds,
@@ -151,7 +145,6 @@ class CacheServices:
         fetcher = Fetcher(puller=puller, directory=directory, state=node.state, gate=node.gate, links=node.links)
         self.daemon_handlers: rpc.Handlers = [
             (api.OPEN_GRANT, self._open_grant),
-            *ReleasedPulls(node.state, self.read_server, fetcher, puller).list_handlers(),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
             (api.COPY_PROMPT, lambda request, call: self._replicator.copy_prompt(request, call.peer)),
             (api.PREFETCH, self._prefetch),
@@ -170,7 +163,6 @@ class CacheServices:
             (api.DELETE_BLOCKS, lambda keys, _: node.deleter.delete_durably(keys)),
             (api.DELETE_VALUES, Shortcut(node.deleter.delete_values, answer=node.deleter.answer_delete)),
             (api.AWAIT_HOLDERS, lambda request, _: _acknowledge(node.deleter.await_holders(request))),
-            (api.LIST_VALUES, lambda request, _: list_values(request, node.deleter, directory)),
             (api.LEASE_VALUES, Shortcut(value_reads.read, value_reads.try_read, value_reads.answer_lookup)),
             (api.RESERVE_VALUES, Shortcut(writes.reserve_values, writes.try_reserve_values, answer_put)),
             (api.COMMIT_VALUES, Shortcut(writes.commit_values, writes.try_commit_values)),

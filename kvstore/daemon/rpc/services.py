@@ -12,7 +12,7 @@ from random import Random
 from msgspec import structs
 
 from kvferry.common.waiting import shield
-from kvferry.control import Attached, Empty, PushOpen, ReadBlocks, RevokeGrant
+from kvferry.control import Attached, Empty, PushOpen, RevokeGrant
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.kvstore.daemon.cache.admin import BlocksService
@@ -27,7 +27,6 @@ from kvferry.kvstore.daemon.tiers.flush import flush_tiers
 from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.framed import make_immediate
 from kvferry.types import OwnerId, Role
 
@@ -45,15 +44,13 @@ class PoolServices:
     It opens no sockets, so the simulator runs it too.
     """
 
-    def __init__(
-        self, node: BasePool, directory: Directory, channels: Channels, random: Random, send_pull: SendPull | None = None
-    ) -> None:
+    def __init__(self, node: BasePool, directory: Directory, random: Random, send_pull: SendPull) -> None:
         self._node = node
         self._announcer = Announcer(directory, self._describe, node.changed)
         # Reports the outcome of an engine worker's attempt to attach to this pool: None on success, or the error if it was
         # refused. A refusal is not reported while another worker is attached.
         self.on_attach: Callable[[KvferryError | None], None] = lambda error: None
-        self._cache = CacheServices(node, directory, channels, random, send_pull) if isinstance(node, CachePool) else None
+        self._cache = CacheServices(node, directory, random, send_pull) if isinstance(node, CachePool) else None
         self._keeper = self._cache.keeper if self._cache else None
         self.migration = self._cache.migration if self._cache else None
         self._is_stopping = False
@@ -80,7 +77,11 @@ class PoolServices:
     async def serve_pull(
         self, pull: StorePull, ticket: Ticket | None, on_sent: OnSent, is_busy: Callable[[], bool] | None = None
     ) -> PullAnswer:
-        """Serve a peer's pull. With ``is_busy``, it yields to KV transfers as in :func:`with_low_priority`."""
+        """Serve a peer's pull. With ``is_busy``, it yields to KV transfers as in :func:`with_low_priority`.
+
+        If ``is_busy()`` is still true after the delay, the weights are sent at background priority. That allows only one small
+        frame in flight and is slow, so it is not used otherwise.
+        """
         if self._cache is None:
             raise ProtocolError(f"{self._node.address} serves no pulls", why="the engine manages block allocation")
         if is_busy is not None:
@@ -189,24 +190,17 @@ class PoolServices:
 
 
 def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rpc.Handlers:
-    """Return ``handlers`` with each call that starts a transfer delayed while ``is_busy()``, by about 0.1 s at most.
+    """Return ``handlers`` with each lease delayed while ``is_busy()``, by about 0.1 s at most.
 
     The sidecar applies this to pools of model weights, so that their transfers yield to KV transfers. The transport's priorities
     cannot do that alone, because they order traffic only within one link, and each pool has its own links.
-
-    If ``is_busy()`` is still true after the delay, the weights are sent at background priority. That allows only one small frame
-    in flight and is slow, so it is not used otherwise.
     """
 
     async def run(handler: rpc.Handler, request: object, call: rpc.Call) -> object:
         await _wait_while(is_busy)
-        if isinstance(request, ReadBlocks):
-            request = replace(request, background=is_busy())
         return await handler(request, call)
 
-    return [
-        (method, partial(run, handler) if method in (api.LEASE, api.READ_BLOCKS) else handler) for method, handler in handlers
-    ]
+    return [(method, partial(run, handler) if method is api.LEASE else handler) for method, handler in handlers]
 
 
 async def _wait_while(is_busy: Callable[[], bool]) -> None:

@@ -55,7 +55,7 @@ def test_child_ignores_another_copy_on_pythonpath(checkout, monkeypatch):
 def test_descendants_import_a_copy_that_the_parent_found_in_its_working_directory(tmp_path):
     copy = tmp_path / "kvferry"
     copy.mkdir()
-    for name in ("__init__.py", "_released", "common"):
+    for name in ("__init__.py", "common"):
         (copy / name).symlink_to(PACKAGE_DIR / name)
     (copy / "reporter.py").write_text(REPORTER)
     ran = subprocess.run([sys.executable, "-c", PARENT], cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=False)

@@ -62,7 +62,6 @@ def test_only_the_rpc_codec_package_opens_grpc_ports_and_channels():
     [
         ("DaemonService/EvictPrompt", {"admin", "router"}),
         ("DaemonService/OpenGrant", {"router"}),
-        ("DaemonService/ReadBlocks", {"sidecar"}),
         ("DaemonService/Unlisted", set()),
         ("AttachmentService/Acquire", set()),
     ],

@@ -40,7 +40,6 @@ async def test_prefix_is_located_on_the_stream_and_pulled_on_the_encrypted_chann
 
     monkeypatch.setattr(rpc, "call", note_call)
     monkeypatch.setattr(peers, "_open_socket", note_cipher)
-    monkeypatch.setattr(peers, "_OPENING_SECONDS", 60.0)
     monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # These workers compute nothing, which beats any read.
     async with AsyncExitStack() as stack:
         security.configure(pki / "router")
@@ -63,4 +62,3 @@ async def test_prefix_is_located_on_the_stream_and_pulled_on_the_encrypted_chann
     assert ciphers
     assert None not in ciphers
     assert api.LOCATE not in methods
-    assert api.READ_BLOCKS not in methods

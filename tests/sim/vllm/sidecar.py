@@ -90,7 +90,7 @@ class Sidecar:
             endpoint = DataEndpoint(self._spec.name, f"{name}/data.sock", f"{name}:2")
             create = partial(self._create_generation, name, GrantNumbers(self._random))
             pool = self.pools[name] = kind(address, endpoint, 0, self._clock, create, lambda _: None)
-            services = PoolServices(pool, EmbeddedDirectory(self._clock), self._channels, self._random)
+            services = PoolServices(pool, EmbeddedDirectory(self._clock), self._random, send_pull=None)
             handlers = dict(services.build_attachment_handlers())
             handlers[api.ATTACH] = partial(self._attach, name, handlers[api.ATTACH])
             self._world.control.listen(self.process, f"unix:{name}/control.sock", [list(handlers.items())])

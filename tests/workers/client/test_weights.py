@@ -1,4 +1,5 @@
 import asyncio
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -6,9 +7,8 @@ import torch
 
 import kvferry
 from kvferry import errors
-from kvferry.control import ReadBlocks
-from kvferry.kvstore.daemon.rpc.services import with_low_priority
-from kvferry.proto.codec import api
+from kvferry.kvstore.daemon.handoff.pulls import StorePull
+from kvferry.kvstore.daemon.rpc.services import PoolServices
 from kvferry.workers.client import manifest
 from kvferry.workers.client.memory.stream import BlockStream
 from kvferry.workers.session.holds import Hold
@@ -161,9 +161,9 @@ def test_weight_bytes_round_trip_through_non_contiguous_pool_blocks():
 
 
 async def test_weight_reads_yield_to_kv_transfers_without_starving():
-    async def read(request, _):
-        return request.background
+    async def serve(pull, *_):
+        return pull.is_background
 
+    services = SimpleNamespace(_cache=SimpleNamespace(read_server=SimpleNamespace(serve=serve)))
     for is_busy, is_throttled in ([False, False, True, True].pop, False), (lambda: True, True):
-        ((_, handler),) = with_low_priority([(api.READ_BLOCKS, read)], is_busy)
-        assert await handler(ReadBlocks(None, (), background=True), None) is is_throttled
+        assert await PoolServices.serve_pull(services, StorePull(1, is_background=True), None, None, is_busy) is is_throttled

@@ -31,7 +31,7 @@ from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, _get_decoder
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.sockets import parse_host_port
-from kvferry.transfer.protocol.wire import StartTls, encode
+from kvferry.transfer.protocol.wire import VERSION, StartTls, encode
 from kvferry.types import Role
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
@@ -262,7 +262,7 @@ async def test_peer_that_restarts_while_its_channel_opens_is_not_taken_for_unrea
     monkeypatch.setattr(peers.Peers, "call_rpc", locate_predecessor_once)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        predecessors = [f"p@127.0.0.1:{closed.getsockname()[1]}"]
+        predecessors = [f"p+{VERSION}@127.0.0.1:{closed.getsockname()[1]}"]
         await hand_off(*engines)
     assert not predecessors
     assert "is unreachable" not in caplog.text
@@ -325,12 +325,12 @@ async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, eng
     accepted = asyncio.Queue()
 
     async def accept(reader, writer):
-        await reader.readexactly(len(encode(StartTls("mock"))))
+        await reader.readexactly(len(encode(StartTls(f"mock+{VERSION}"))))
         accepted.put_nowait(peer := MockEnd(reader, writer, is_remote=True))
         peer.send(m.Ping())
 
     async def locate(*_):
-        return f"mock@127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        return f"mock+{VERSION}@127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
     listener = await cluster.stack.enter_async_context(await asyncio.start_server(accept, "127.0.0.1", 0))
     server = await rpc.new_server([[(api.LOCATE_CHANNEL, locate)]])

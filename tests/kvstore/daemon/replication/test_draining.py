@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path as FilePath
@@ -12,17 +11,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvferry.control import Drain, DrainProgress, TakeOver
+from kvferry.control import Drain, DrainProgress
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.node import NodeInfo, NodeState
 from kvferry.proto.codec import api, rpc
-from kvferry.types import OwnerId, Pin, RequestId, Role
+from kvferry.types import OwnerId, Pin, Role
 from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import (
-    CALL_SECONDS,
     LAYOUT,
     Control,
     Daemon,
@@ -216,31 +214,6 @@ async def test_node_stops_at_the_drain_deadline_even_with_running_work(tmp_path:
         await eventually(drains, "draining")
         assert (await drain(daemon, 0)).holders == 1  # the last word counts
         assert (await patient).holders == 1
-
-
-async def test_migrated_blocks_are_accepted_only_from_a_registered_node_that_is_draining(tmp_path: FilePath) -> None:
-    async with (
-        daemons(tmp_path, "a", "b") as (directory, (stranger, daemon)),
-        Worker(stranger.socket_dir, worker_info()),
-        Worker(daemon.socket_dir, worker_info()) as worker,
-    ):
-        wanted = TakeOver(RequestId("m"), stranger.node.address, tuple(KEYS[:2]), 60.0)
-
-        async def take() -> int:
-            count = 0
-            async for ticket in rpc.stream(daemon.channel(), api.TAKE_OVER, wanted, CALL_SECONDS, "b"):
-                count += 1
-                assert ticket.grant.cached_tokens == 0
-                break  # and leave
-            return count
-
-        with pytest.raises(PeerUnavailableError, match="does not list it as draining"):
-            await take()
-        stranger.node.lifecycle.drain(math.inf)  # so that its own announcements say so too
-        await directory.announce(stranger.node.describe(), 60)
-        assert await take() == 1
-        await eventually(lambda: all_free(daemon), "given back")
-        assert (await worker.acquire(OwnerId("x"), 2, KEYS[:2])).cached_blocks == 0, "what was never written is not stored"
 
 
 async def test_drained_process_migrates_its_blocks_deregisters_and_exits_cleanly(tmp_path: FilePath) -> None:

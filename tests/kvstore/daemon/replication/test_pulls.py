@@ -11,7 +11,7 @@ from kvferry.common import tracing
 from kvferry.config import PathPolicy
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.handoff import peers
-from kvferry.kvstore.daemon.handoff.pulls import MAX_KEYS, StorePull
+from kvferry.kvstore.daemon.handoff.pulls import PART_KEYS, StorePull
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.tiers.costs import CostModel
@@ -45,7 +45,7 @@ async def pair(tmp_path, monkeypatch):
         return originals.serve(*arguments)
 
     def call(channel, method, *arguments):
-        steps["rpc"] += method in (api.READ_BLOCKS, api.FIND_BLOCKS)
+        steps["rpc"] += method is api.FIND_BLOCKS
         return originals.call(channel, method, *arguments)
 
     def try_send(*arguments):
@@ -65,7 +65,6 @@ async def pair(tmp_path, monkeypatch):
     monkeypatch.setattr(rpc, "call", call)
     monkeypatch.setattr(Engine, "try_send", try_send)
     monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # These workers compute nothing, which beats any read.
-    monkeypatch.setattr(peers, "_OPENING_SECONDS", 60.0)
     async with (
         daemons(tmp_path, PathPolicy.TCP, "holder", "reader") as (there, here),
         Worker(there.socket_dir, worker_info()) as holder,
@@ -82,13 +81,12 @@ async def test_conversation_is_read_in_one_round_trip_and_one_write_and_the_answ
     assert await pair.read(KEYS[8:12], 2) == (4, {"directory": 1, "pull": 2, "single write": 2})
 
 
-async def test_pull_goes_by_rpc_if_the_channel_cannot_be_opened(pair, monkeypatch):
+async def test_read_is_a_miss_if_the_channel_cannot_be_opened(pair, monkeypatch):
     def refuse(_):
         raise ConnectionRefusedError
 
     monkeypatch.setattr(peers, "_open_socket", refuse)
-    num_hits, steps = await pair.read(KEYS[:4], 2)
-    assert (num_hits, steps["rpc"]) == (4, 3)
+    assert await pair.read(KEYS[:4], 2) == (0, {"directory": 1})
 
 
 async def test_bad_long_and_stalled_pulls_leave_the_channel_open(pair, monkeypatch):
@@ -116,7 +114,11 @@ async def test_bad_long_and_stalled_pulls_leave_the_channel_open(pair, monkeypat
             await caller.pull(target, pull, None)
     with pytest.raises(PeerUnavailableError, match="has no pool"):
         await caller.pull(f"{target}#store7", StorePull(60, KEYS), None)
-    assert await caller.pull(target, StorePull(60, KEYS[:1] * (MAX_KEYS + 1)), None) is None
+    long_pulls = [StorePull(60, KEYS[:4] * (num_parts * PART_KEYS // 4) + KEYS[4:30]) for num_parts in (2, 3)]
+    answers = await asyncio.gather(*(caller.pull(target, pull, None) for pull in long_pulls))
+    assert [answer.num_found for answer in answers] == [2 * PART_KEYS + 16, 3 * PART_KEYS + 16]
+    with pytest.raises(ProtocolError, match="the pull is invalid"):
+        await caller.pull(target, StorePull(60, KEYS[:1] * (18 * PART_KEYS)), None)
     assert not stalled.done(), "it would have failed with the channel"
     stalled.cancel()
     await eventually(has_ended, "cancelled at the source")

@@ -31,9 +31,7 @@ from kvferry.control import (
     OpenGrant,
     PinPrompt,
     Prefetch,
-    ReadBlocks,
     RevokeGrant,
-    TakeOver,
 )
 from kvferry.errors import Reason, Where, WrongRoleError
 from kvferry.handoff import Ticket
@@ -83,8 +81,6 @@ def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
         api.PIN_PROMPT: PinPrompt(COPIED[-1].hex(), world.random.choice([None, *Pin])),
         api.EVICT_PROMPT: FETCHED[-1].hex(),
         api.DRAIN: Drain(world.random.choice([-1.0, math.nan, -math.inf])),
-        api.TAKE_OVER: TakeOver(RequestId("taken"), LEAVING, tuple(FETCHED), SECONDS),
-        api.READ_BLOCKS: ReadBlocks(ticket, tuple(READ)),
         api.COPY_PROMPT: CopyPrompt(COPIED[-1].hex(), NodeId("p")),
         api.FETCH_BLOCKS: FetchBlocks(world.source.node.address, tuple(FETCHED), world.random.random() < 0.5),
         api.PREFETCH: Prefetch(tuple(FETCHED), skip_peer_fetch=True),
@@ -155,7 +151,7 @@ async def ask(world: Scene, channel: grpc.aio.Channel, rpc: Rpc[Any, Any], data:
 
 
 async def let_go(world: Scene, rpc: Rpc[Any, Any], answer: bytes) -> None:
-    if rpc in (api.OPEN_GRANT, api.TAKE_OVER):
+    if rpc is api.OPEN_GRANT:
         ticket = rpc.response.read(rpc.response.message.FromString(answer))
         await world.receiver.release(decode_owner(ticket.grant.request))
 

@@ -74,9 +74,8 @@ def test_value_overwritten_under_an_older_kvferry_release_is_still_readable_afte
     [
         (None, None),
         ((ReadServer, "_choose_values"), errors.ProtocolError),
-        ((EmbeddedDirectory, "locate_each"), errors.ProtocolError),
     ],
-    ids=["healthy", "earlier peer", "earlier router"],
+    ids=["healthy", "failing peer"],
 )
 def test_batch_is_one_read_from_a_peer_or_falls_back_to_single_values(join, connect, monkeypatch, failing, error):
     def refuse(*_):
