@@ -28,8 +28,6 @@ class NodeEvent(Enum):
     FINISHED = auto()
     """The drain completed or timed out."""
 
-    DRAIN_ASKED = DRAIN_REQUESTED  # DRAIN_ASKED is the name under which earlier releases exported DRAIN_REQUESTED.
-
 
 _S = NodeState
 TRANSITIONS: dict[tuple[NodeState, NodeEvent], NodeState] = {

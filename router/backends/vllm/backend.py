@@ -12,7 +12,7 @@ from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.formats import strip_placement
 from kvferry.common.protocol.trails import Feature
 from kvferry.config import Placement, RouterConfig
-from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -186,8 +186,6 @@ class VllmBackend(ProxyBackend[Monitor]):
             await rpc.call(self._channels.to(address), api.AWAIT_START, name, _START_SECONDS, address)
         except KvferryError as error:
             log.debug("the start of a prefill was not reported: %s", error)
-            if isinstance(error, ProtocolError):
-                self.overlap.note_start_unsupported(prefill, self.clock.now())
             return False
         return True
 

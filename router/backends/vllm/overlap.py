@@ -24,8 +24,6 @@ _TRANSFER_MARGIN = 1.5
 # The part of a decode instance's free blocks that may wait for unfinished prefills. Finished ones need the rest: until they
 # are received, they occupy the prefill instance's blocks, without which a preempted prefill cannot resume.
 _MAX_RESERVED_FRACTION = 0.5
-# How long a connector that lacks AwaitStart is not asked again. Its sidecar can be upgraded while the engine runs.
-_UNSUPPORTED_SECONDS = 60.0
 # Consecutive responses that must name an address after it has changed, and after it has returned to an earlier one. In the second
 # case, the URL balances over several engines.
 _CONFIRMATIONS_AFTER_CHANGE = 3
@@ -113,7 +111,6 @@ class _Instance:
     connectors: dict[int | None, _Connector] = field(default_factory=dict)
     obstacle: Obstacle | None = None
     unranked_paths: set[str] = field(default_factory=set)
-    lacks_start_until: float = -math.inf
 
 
 class Overlap:
@@ -137,11 +134,6 @@ class Overlap:
         place = {name: params.get(name) for name in _PLACE}
         place |= {name: params[name] for name in _OPTIONAL_PLACE if name in params}
         instance.connectors.setdefault(dp_rank, _Connector(place)).note_place(place)
-
-    def note_start_unsupported(self, prefill: str, now: float) -> None:
-        """Record that an instance cannot report the start of a prefill, so that only requests which find it idle overlap."""
-        if instance := self._instances.get(prefill):
-            instance.lacks_start_until = now + _UNSUPPORTED_SECONDS
 
     def forget(self, prefill: str) -> None:
         """Forget an instance after a failure, because it may restart with another connector address."""
@@ -168,8 +160,6 @@ class Overlap:
             return params
         num_requests = route.num_requests or flight.prefill.load + flight.prefill.backlog.decodes.num_foreign
         is_busy = num_requests > 1
-        if is_busy and now < self._instances[prefill].lacks_start_until:
-            return Obstacle.NO_START_REPORT
         return DispatchPlan(params, awaits_start=is_busy, delay=_choose_delay(flight))
 
     def reserve(self, flight: Flight, usage: float) -> bool:

@@ -34,16 +34,6 @@ def test_requests_of_other_routers_make_an_instance_busy():
     assert create_overlap().plan(fleet.place(), "t", 0).awaits_start
 
 
-def test_decode_is_not_dispatched_early_if_the_busy_prefill_instance_cannot_report_when_it_starts():
-    fleet = Fleet("p0 d0")
-    overlap = create_overlap()
-    overlap.note_start_unsupported("p0", 0)
-    assert overlap.plan(fleet.place(), "t", 1)
-    overlap.note_response("p0", RESPONSE)
-    assert overlap.plan(fleet.place(), "t", 1) is None
-    assert overlap.plan(fleet.place(), "t", 61).awaits_start
-
-
 @pytest.mark.parametrize("num_bytes", range(2_000_000, 2_300_000, 50_000))
 def test_next_turn_of_a_long_conversation_is_dispatched_at_once_without_a_lookup(num_bytes):
     history = RoutingHistory()
