@@ -58,7 +58,7 @@ def _describe_transfers(root: Path) -> str:
         column = f"{size} pages, GB/s"
         ours = raw.read(column, path, "kvferry")
         theirs = raw.read(column, path, "nixl-tuned")
-        return f"{label}, {size} pages: read / write", f"{ours} GB/s", f"{theirs} GB/s, tuned NIXL"
+        return f"Writes of {size} pages over {label}", f"{ours} GB/s", f"{theirs} GB/s, tuned NIXL"
 
     def compare_handoff(label: str, path: str, mib: str) -> tuple[str, str, str]:
         ours = handoff.read("kvferry, staged", path, mib)
@@ -71,7 +71,7 @@ def _describe_transfers(root: Path) -> str:
 
     return _format_table(
         f"[Transfer]({_TRANSFER}#transfer)",
-        compare_raw("Shared memory", "shm", "64 KiB"),
+        compare_raw("shared memory", "shm", "64 KiB"),
         compare_raw("TCP", "tcp", "64 KiB"),
         compare_raw("TCP", "tcp", "1 MiB"),
         compare_handoff("TCP", "tcp", "64"),

@@ -250,7 +250,6 @@ class Refusal(Enum):
     """A write targeted bytes outside its live grant."""
     OUTSIDE_MEMORY = "outside_memory"
     """A read or write targeted unregistered memory, or ran past the end of a region."""
-    NOT_READABLE = "not_readable"
     OPEN_FILES = "open_files"
     """A connection was closed because the sidecar is near its open-file limit."""
 

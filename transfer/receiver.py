@@ -49,13 +49,12 @@ _MAX_CONNECTIONS = 1024
 _BACKLOG = 128
 _ACCEPT_RETRY_SECONDS = 0.05
 _EVENT_POLL_SECONDS = 60.0
-# Maps each status with which the native endpoint rejects a peer's read or write to its reason in the refusal counters.
+# Maps each status with which the native endpoint rejects a peer's write to its reason in the refusal counters.
 _REFUSAL_REASONS: dict[Status, Reason | Refusal] = {
     Status.STALE_WINDOW: Reason.STALE_GRANT,
     Status.OUTSIDE_WINDOW: Refusal.OUTSIDE_GRANT,
     Status.OUT_OF_RANGE: Refusal.OUTSIDE_MEMORY,
     Status.NOT_REGISTERED: Refusal.OUTSIDE_MEMORY,
-    Status.NOT_READABLE: Refusal.NOT_READABLE,
     Status.DAMAGED: Reason.CHECKSUM_MISMATCH,
 }
 _TAG = struct.Struct("<4I")
@@ -109,7 +108,7 @@ class _Writer(Struct, frozen=True):
 
 
 class Receiver:
-    """The server through which peers write KV into permitted ranges of local memory, or read memory marked as readable.
+    """The server through which peers write KV into permitted ranges of local memory.
 
     Args:
         regions: The memory to serve. The caller keeps ownership.
@@ -198,7 +197,7 @@ class Receiver:
         self.count_refused()
 
     def count_refused(self) -> None:
-        """Update the refusal counters from the native endpoint, which emits no events for rejected reads and writes."""
+        """Update the refusal counters from the native endpoint, which emits no events for rejected writes."""
         with self._lock:
             refused = self._regions.endpoint.refused
             for status, reason in _REFUSAL_REASONS.items():

@@ -29,8 +29,8 @@ from kvferry.types import Path
 __all__ = ["Bytes", "Memory", "Regions", "peer_memories"]
 
 Bytes = npt.NDArray[np.uint8]
-Memory = tuple[int, int, int, int, int, bool]
-"""A peer's region in the format of the native API: (kind, fd, pid, address, size, readable)."""
+Memory = tuple[int, int, int, int, int]
+"""A peer's region in the format of the native API: (kind, fd, pid, address, size)."""
 
 _NO_DESCRIPTOR = -1
 
@@ -40,10 +40,9 @@ class _Region:
     info: RegionInfo
     fd: int
     memory: Bytes
-    is_sparse: bool = False
 
 
-_EMPTY_REGION = _Region(RegionInfo(0, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, np.empty(0, dtype=np.uint8))
+_EMPTY_REGION = _Region(RegionInfo(0, RegionKind.PROCESS, 0), _NO_DESCRIPTOR, np.empty(0, dtype=np.uint8))
 
 
 class Regions:
@@ -62,16 +61,15 @@ class Regions:
         self._regions: dict[int, _Region] = {}
         self._deregistered: set[int] = set()
 
-    def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True, is_sparse: bool = False) -> int:
+    def register(self, memory: Bytes, fd: int | None = None, *, is_sparse: bool = False) -> int:
         """Register ``memory`` for transfers and return its region ID. IDs count from 0.
 
         Args:
             memory: The buffer to register.
             fd: File that ``memory`` maps from offset 0. Keep it open until :meth:`deregister`. Without it, same-host peers use
                 process_vm_readv, if the kernel permits.
-            readable: Whether peers may READ the region.
             is_sparse: Whether the caller backs the memory later. No page is touched or registered with an RDMA device then, and
-                transfers may use only the ranges that have been passed to :meth:`extend`. Peers cannot READ it over RDMA.
+                transfers may use only the ranges that have been passed to :meth:`extend`.
 
         Raises:
             InternalError: MAX_REGIONS regions have already been registered.
@@ -80,10 +78,10 @@ class Regions:
         with self._lock:
             if len(self._regions) >= MAX_REGIONS:
                 raise InternalError(f"cannot register more than {MAX_REGIONS} regions")
-            region = self.endpoint.register(memory, remote_read=readable, is_sparse=is_sparse)
-            self.adapters.register(region, memory, readable=readable, is_sparse=is_sparse)
-            info = RegionInfo(len(memory), kind, memory.ctypes.data, readable)
-            self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory, is_sparse)
+            region = self.endpoint.register(memory, is_sparse=is_sparse)
+            self.adapters.register(region, memory, is_sparse=is_sparse)
+            info = RegionInfo(len(memory), kind, memory.ctypes.data)
+            self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory)
         return region
 
     def extend(self, region: int, ranges: Sequence[tuple[int, int]]) -> None:
@@ -116,9 +114,7 @@ class Regions:
             self.has_device_memory = True
             region = register_iova(self.endpoint, 0, nbytes)
             self.adapters.register_dma_bufs(region, buffers, pieces)
-            self._regions[region] = _Region(
-                RegionInfo(nbytes, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, _EMPTY_REGION.memory
-            )
+            self._regions[region] = _Region(RegionInfo(nbytes, RegionKind.PROCESS, 0), _NO_DESCRIPTOR, _EMPTY_REGION.memory)
         return region
 
     def deregister(self, region: int, seconds: float) -> bool:
@@ -148,17 +144,13 @@ class Regions:
             regions = [self._regions[region] for region in sorted(self._regions)]
         if path is Path.SHM:
             return tuple(each.info for each in regions)
-        infos = []
-        for each in regions:
-            lacks_rkey = path is Path.RDMA and each.is_sparse
-            infos.append(RegionInfo(each.info.size, each.info.kind, 0, each.info.readable and not lacks_rkey))
-        return tuple(infos)
+        return tuple(RegionInfo(each.info.size, each.info.kind, 0) for each in regions)
 
-    def descriptors(self, *, readable_only: bool) -> list[int]:
+    def descriptors(self) -> list[int]:
         """Return the file descriptors of the registered regions, to send to a same-host peer. Do not close them."""
         with self._lock:
             regions = [self._regions[region] for region in sorted(self._regions)]
-        return [r.fd for r in regions if r.info.has_descriptor and (r.info.readable or not readable_only)]
+        return [r.fd for r in regions if r.info.has_descriptor]
 
     def rails(self) -> tuple[RailUse, ...]:
         """Return the outgoing traffic statistics of each RDMA port."""
@@ -172,19 +164,18 @@ class Regions:
             self._regions = dict.fromkeys(self._regions, _EMPTY_REGION)
 
 
-def peer_memories(infos: Sequence[RegionInfo], fds: Sequence[int], pid: int, *, readable_only: bool) -> list[Memory]:
+def peer_memories(infos: Sequence[RegionInfo], fds: Sequence[int], pid: int) -> list[Memory]:
     """Validate a same-host peer's regions and convert them for the native API.
 
     Args:
         infos: The regions that the peer advertised.
         fds: The descriptors sent with them. The caller keeps ownership.
         pid: The peer's process ID.
-        readable_only: Whether the peer sent descriptors only for its readable regions.
 
     Raises:
         ProtocolError: The descriptors do not match the regions.
     """
-    has_fd = [info.has_descriptor and (info.readable or not readable_only) for info in infos]
+    has_fd = [info.has_descriptor for info in infos]
     if sum(has_fd) != len(fds):
         raise ProtocolError(f"received {len(fds)} region descriptors", why=f"the peer advertised {sum(has_fd)}")
     fd_iter = iter(fds)
@@ -200,7 +191,6 @@ def _convert_region(info: RegionInfo, fd: int, pid: int) -> Memory:
             pid if in_process else 0,
             info.address if in_process else 0,
             info.size,
-            info.readable and in_process,
         )
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode):
@@ -208,7 +198,7 @@ def _convert_region(info: RegionInfo, fd: int, pid: int) -> Memory:
     if status.st_size < info.size:
         raise ProtocolError(f"a region's backing file has only {status.st_size} bytes", why=f"the peer advertised {info.size}")
     kind = RegionKind.MEMFD if _is_shrink_sealed(fd) else RegionKind.FILE
-    return (kind.value, fd, 0, 0, info.size, info.readable)
+    return (kind.value, fd, 0, 0, info.size)
 
 
 def _is_shrink_sealed(fd: int) -> bool:

@@ -67,7 +67,7 @@ class Batch(NamedTuple):
 
     Attributes:
         id: Positive ID, unique within the link.
-        scope: For a WRITE, identifies the receiver's permission to write these bytes (its grant). None for a READ.
+        scope: Identifies the receiver's permission to write these bytes (its grant).
         tag: TAG_BYTES opaque bytes for the receiver.
         deadline: Seconds on the monotonic clock, or infinity for no deadline.
         local_steps: For a strided transfer. All extents are copied once per entry, with that entry added to their local offsets.
@@ -144,7 +144,7 @@ class Transport(Protocol):
     @property
     def path(self) -> Path: ...
 
-    def register(self, memory: npt.NDArray[np.uint8], fd: int | None = None, *, readable: bool = True) -> int: ...
+    def register(self, memory: npt.NDArray[np.uint8], fd: int | None = None) -> int: ...
 
     def deregister(self, region: int, seconds: float) -> bool: ...
 
@@ -223,12 +223,6 @@ _STATUS_ERRORS: dict[Status, _ErrorSpec] = {
         "the peer violated the transfer protocol",
         "it sent a malformed or unexpected message",
         "Run the same version of kvferry on both sides.",
-    ),
-    Status.NOT_READABLE: _ErrorSpec(
-        ProtocolError,
-        "the peer rejected a remote read",
-        "the region is not registered for reading",
-        "Register the region with readable=True on the peer.",
     ),
     Status.SOURCE_LOST: _ErrorSpec(
         MemoryUnavailableError,

@@ -15,9 +15,9 @@ _Result = TypeVar("_Result")
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
 _Offsets: TypeAlias = npt.NDArray[np.uint64] | npt.NDArray[np.int64]
-# How to access a memory region of a peer on this host, as (kind, fd, pid, address, size, readable). With kind 0, `fd` is a sealed
+# How to access a memory region of a peer on this host, as (kind, fd, pid, address, size). With kind 0, `fd` is a sealed
 # memfd to map. With kind 1, it is a file to read. With kind 2, the region is at `address` in process `pid`.
-_PeerMemory: TypeAlias = tuple[int, int, int, int, int, bool]
+_PeerMemory: TypeAlias = tuple[int, int, int, int, int]
 # (batch ID, status, bytes transferred or 0 on failure, seconds since submission)
 _Completion: TypeAlias = tuple[int, Status, int, float]
 # The parts of a memory region that have their own RDMA keys, as (offset, size, address, lkey or rkey), sorted by offset.
@@ -31,7 +31,7 @@ class Endpoint:
     """
 
     def __init__(self, copy_threads: int = 0) -> None: ...
-    def register(self, memory: _Bytes, *, remote_read: bool = True, is_sparse: bool = False) -> int:
+    def register(self, memory: _Bytes, *, is_sparse: bool = False) -> int:
         """Register a writable one-dimensional uint8 array and keep it alive. Return its region ID, counting from 0.
 
         The pages are faulted in unless ``is_sparse`` is set.
@@ -91,9 +91,7 @@ class Endpoint:
     def wake(self) -> None:
         """Interrupt the current or next wait in :meth:`events`."""
 
-    def connect_shm(
-        self, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int, memories: Sequence[_PeerMemory]
-    ) -> Link:
+    def connect_shm(self, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int) -> Link:
         """Open an outbound shared-memory link after the handshake. The descriptors are duplicated.
 
         Raises ValueError or OSError if a descriptor is invalid.
@@ -132,22 +130,22 @@ class Link:
         local_steps: _Offsets | None = None,
         remote_steps: _Offsets | None = None,
     ) -> Status:
-        """Submit a batch of extents to read or write. :meth:`poll` reports its completion.
+        """Submit a batch of extents to write. :meth:`poll` reports its completion.
 
         Args:
             batch: A positive ID that is unique among the link's pending batches.
-            op: READ or WRITE, as a :class:`Verb`.
+            op: WRITE, as a :class:`Verb`.
             traffic: The priority class, as a :class:`TrafficNumber`.
-            window: For a write, the ID under which the target has opened the destination bytes for writing.
-            epoch: For a write, the generation number of that window, with which the target rejects stale writes.
+            window: The ID under which the target has opened the destination bytes for writing.
+            epoch: The generation number of that window, with which the target rejects stale writes.
             tag: 16 bytes, which the target reports in a write's ARRIVED event.
             deadline: An absolute ``time.monotonic`` value.
             local_steps: Base offsets. The extents are repeated once per step, shifted by it. The default is one step of 0.
             remote_steps: The matching base offsets in the remote region.
 
         Returns:
-            OK if the batch was accepted. Otherwise BUSY (the queue is full), OUT_OF_RANGE, NOT_REGISTERED, OVERLAP,
-                NOT_READABLE or PEER_LOST.
+            OK if the batch was accepted. Otherwise BUSY (the queue is full), OUT_OF_RANGE, NOT_REGISTERED, OVERLAP or
+                PEER_LOST.
 
         Raises:
             ValueError: An argument is invalid, or ``batch`` is already in flight.
@@ -162,8 +160,7 @@ class Link:
     def cancel(self, batch: int) -> None:
         """Cancel a batch. :meth:`poll` reports CANCELLED, or the original result if the batch had already finished.
 
-        After that completion the local memory may be reused: the batch no longer writes to it, and the peer accepts no data
-        that is read from it later.
+        After that completion the local memory may be reused: the peer accepts no data that is read from it later.
         """
 
     def note(self, data: bytes) -> Status:
@@ -407,14 +404,12 @@ class VerbsLink(Link):
     #   sock_fd: The socket on which the handshake took place.
     #   local_keys: The lkey or PieceTable of each local region, or for GPU memory its ranges with their lkeys.
     #   mailbox: (address, rkey, number of slots) of the peer's buffer in which this end reports completed writes.
-    #   regions: (address, size, rkey, readable) of each region of the target.
     def add_rail(
         self,
         sock_fd: int,
         pair: object,
         local_keys: list[int | _Ranges | PieceTable],
         mailbox: tuple[int, int, int],
-        regions: list[tuple[int, int, int, bool]],
     ) -> int: ...
     # Returns the queue pairs (rails) that the link has stopped using since the previous call, each as (rail ID, ibv_wc_status of
     # its first failed work request or 0).

@@ -8,7 +8,6 @@
 //   @64   u64 head      total announcements produced
 //   @128  u64 tail      total announcements consumed
 //   @192  u32 sleeping  set while the consumer blocks on the eventfd; the producer clears it before signaling
-// kvferry.transfer.native.fallback.doorbell implements the same format.
 #pragma once
 #include <atomic>
 #include <cstddef>

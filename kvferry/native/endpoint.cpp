@@ -18,28 +18,12 @@ Endpoint::Endpoint(unsigned copy_threads) : context_(std::make_shared<Context>(c
     Reactor::get_poller();  // Its descriptors are created now, rather than when a link may find none left.
 }
 
-uint32_t Endpoint::add_region(uint8_t* base, uint64_t size, bool remote_read) {
-    return context_->regions.add(base, size, remote_read);
+uint32_t Endpoint::add_region(uint8_t* base, uint64_t size) {
+    return context_->regions.add(base, size);
 }
 
 bool Endpoint::remove_region(uint32_t region, double seconds, bool& known) {
-    double until = now() + seconds;
-    std::vector<std::shared_ptr<ShmTarget>> readers;
-    {
-        std::lock_guard lock(mutex_);
-        for (auto& [id, peer] : peers_)
-            if (peer.shm) readers.push_back(peer.shm);
-    }
-    for (auto& reader : readers) reader->forbid_reads(region);
-    auto running = [&] {
-        return std::any_of(readers.begin(), readers.end(), [](auto& reader) { return reader->has_active_reads(); });
-    };
-    while (running()) {
-        if (now() >= until) return false;
-        timespec delay = to_timespec(100e-6);
-        nanosleep(&delay, nullptr);
-    }
-    return context_->regions.close(region, until - now(), known);
+    return context_->regions.close(region, seconds, known);
 }
 
 Endpoint::OpenResult Endpoint::open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets,
@@ -162,9 +146,8 @@ Next Endpoint::step(Waiter& waiter, double until) {
     return take_events(0, polled_) || !polled_.empty() ? Next::hold : Next::wait;
 }
 
-std::shared_ptr<Link> Endpoint::connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories) {
-    auto link =
-        std::make_shared<ShmLink>(context_, std::move(sock), ring, std::move(sq_event), std::move(cq_event), std::move(memories));
+std::shared_ptr<Link> Endpoint::connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event) {
+    auto link = std::make_shared<ShmLink>(context_, std::move(sock), ring, std::move(sq_event), std::move(cq_event));
     track(link);
     return link;
 }

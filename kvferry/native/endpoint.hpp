@@ -23,7 +23,7 @@ public:
     explicit Endpoint(unsigned copy_threads);
     ~Endpoint() { close(); }
 
-    uint32_t add_region(uint8_t* base, uint64_t size, bool remote_read);
+    uint32_t add_region(uint8_t* base, uint64_t size);
     // Adds memory that only an RDMA device can address. Outgoing links other than RDMA must not use it.
     uint32_t add_device_region(uint64_t iova, uint64_t size) { return context_->regions.add_device(iova, size); }
     // Rejects new transfers on the region and waits for current ones. Returns false if it is still in use after
@@ -60,7 +60,7 @@ public:
     std::atomic<TaskId>& poller_task() override { return context_->events.poller_task; }
     void wake() { context_->events.wake(); }
 
-    std::shared_ptr<Link> connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
+    std::shared_ptr<Link> connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event);
     std::shared_ptr<TcpLink> connect_tcp(uint64_t max_unacked);
 
     std::vector<uint64_t> refused() const { return context_->refused.counts(); }

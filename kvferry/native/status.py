@@ -9,7 +9,7 @@ __all__ = ["EndpointEvent", "EventKind", "Status", "TrafficNumber", "Verb"]
 
 
 class Status(IntEnum):
-    """The result of a batch of reads or writes of a peer's memory, or the reason why the batch was rejected."""
+    """The result of a batch of writes to a peer's memory, or the reason why the batch was rejected."""
 
     OK = 0
     BUSY = 1  # The link's queue is full and nothing was submitted. Poll, then retry.
@@ -22,9 +22,8 @@ class Status(IntEnum):
     DEADLINE = 8
     PEER_LOST = 9
     MALFORMED = 10  # The peer violated the protocol.
-    NOT_READABLE = 11
-    SOURCE_LOST = 12  # The source is unreadable: its file was truncated or the kernel denied access.
-    DAMAGED = 13  # Bytes changed on their way over TCP.
+    SOURCE_LOST = 11  # The source is unreadable: its file was truncated or the kernel denied access.
+    DAMAGED = 12  # Bytes changed on their way over TCP.
 
 
 class EventKind(IntEnum):
@@ -42,9 +41,8 @@ class EventKind(IntEnum):
 
 
 class Verb(IntEnum):
-    """The direction of a batch, seen from its initiator."""
+    """The operation of a batch."""
 
-    READ = 0
     WRITE = 1
 
 

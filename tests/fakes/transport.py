@@ -19,7 +19,7 @@ from kvferry.clock import Clock
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint
 from kvferry.native.status import Status
-from kvferry.transfer.transport import Batch, Completion, Offsets, Op, Scope
+from kvferry.transfer.transport import Batch, Completion, Offsets, Scope
 from kvferry.types import Epoch, GrantId, NodeAddress, Path
 
 Bytes = npt.NDArray[np.uint8]
@@ -70,18 +70,18 @@ class FakePeer:
     Set ``alive`` to False to simulate its death.
     """
 
-    regions: list[tuple[Bytes, bool]] = field(default_factory=list)
+    regions: list[Bytes] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
     notes: list[bytes] = field(default_factory=list)
     alive: bool = True
     _windows: dict[GrantId, _Window] = field(default_factory=dict)
 
-    def register(self, memory: Bytes, *, readable: bool = True) -> int:
-        self.regions.append((memory, readable))
+    def register(self, memory: Bytes) -> int:
+        self.regions.append(memory)
         return len(self.regions) - 1
 
     def open_window(self, grant: GrantId, epoch: Epoch, region: int, offsets: Offsets, lengths: Offsets) -> None:
-        allowed = np.zeros(len(self.regions[region][0]), dtype=np.bool_)
+        allowed = np.zeros(len(self.regions[region]), dtype=np.bool_)
         for offset, length in zip(offsets.tolist(), lengths.tolist(), strict=True):
             allowed[offset : offset + length] = True
         self._windows[grant] = _Window(epoch, region, allowed)
@@ -94,16 +94,12 @@ class FakePeer:
         del self._windows[grant]
 
     def refusal(self, batch: Batch) -> Status:
-        """Return OK if this peer permits the reads or writes in ``batch``, or else the status with which it rejects them."""
+        """Return OK if this peer permits the writes in ``batch``, or else the status with which it rejects them."""
         if not batch.lengths.any():
             return Status.OK
         if batch.remote_region >= len(self.regions):
             return Status.NOT_REGISTERED
-        memory, readable = self.regions[batch.remote_region]
-        if batch.op is Op.READ:
-            if not readable:
-                return Status.NOT_READABLE
-            return Status.OK if _in_bounds(memory, batch.remote_offsets, batch.lengths) else Status.OUT_OF_RANGE
+        memory = self.regions[batch.remote_region]
         window = self._windows.get(batch.scope.grant) if batch.scope else None
         if window is None or batch.scope is None or window.epoch != batch.scope.epoch:
             return Status.STALE_WINDOW
@@ -127,8 +123,8 @@ class FakeTransport:
         self._links: list[FakeLink] = []
         self._next_region = 0
 
-    def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True) -> int:
-        """Register ``memory`` and return its ID. ``fd`` and ``readable`` are ignored: fake peers never initiate transfers."""
+    def register(self, memory: Bytes, fd: int | None = None) -> int:
+        """Register ``memory`` and return its ID. ``fd`` is ignored: fake peers never initiate transfers."""
         self.regions[self._next_region] = memory
         self._next_region += 1
         return self._next_region - 1
@@ -259,7 +255,7 @@ class FakeLink:
             return Status.NOT_REGISTERED
         if not _in_bounds(memory, batch.local_offsets, batch.lengths):
             return Status.OUT_OF_RANGE
-        written = batch.local_offsets if batch.op is Op.READ else batch.remote_offsets
+        written = batch.remote_offsets
         return Status.OVERLAP if _overlap(written, batch.lengths) else Status.OK
 
     def _expire(self, now: float) -> None:
@@ -282,7 +278,7 @@ class FakeLink:
         status = self._peer.refusal(batch)
         if status is Status.OK:
             self._copy(batch)
-            if random.random() < faults.duplicate and batch.op is Op.WRITE and batch.lengths.any():
+            if random.random() < faults.duplicate and batch.lengths.any():
                 self._duplicates.append(
                     _DuplicateWrite(batch, self._snapshot_payload(batch), now + random.random() * faults.delay_seconds)
                 )
@@ -297,7 +293,7 @@ class FakeLink:
 
     def _snapshot_payload(self, batch: Batch) -> list[Bytes]:
         """Return a copy of the remote extents that ``batch`` has just written."""
-        remote_memory = self._peer.regions[batch.remote_region][0]
+        remote_memory = self._peer.regions[batch.remote_region]
         rows = zip(batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
         return [remote_memory[at : at + length].copy() for at, length in rows]
 
@@ -308,30 +304,26 @@ class FakeLink:
             batch = write.batch
             if self._peer.refusal(batch) is Status.OK:
                 for at, data in zip(batch.remote_offsets.tolist(), write.payload, strict=True):
-                    self._peer.regions[batch.remote_region][0][at : at + len(data)] = data
+                    self._peer.regions[batch.remote_region][at : at + len(data)] = data
                 self._record_arrival(batch)
 
     def _copy(self, batch: Batch) -> None:
         if not batch.lengths.any():
             return
         local_memory = self._transport.regions[batch.local_region]
-        remote_memory = self._peer.regions[batch.remote_region][0]
+        remote_memory = self._peer.regions[batch.remote_region]
         rows = zip(batch.local_offsets.tolist(), batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
         for local, remote, length in rows:
-            if batch.op is Op.READ:
-                local_memory[local : local + length] = remote_memory[remote : remote + length]
-            else:
-                remote_memory[remote : remote + length] = local_memory[local : local + length]
+            remote_memory[remote : remote + length] = local_memory[local : local + length]
 
     def _corrupt(self, batch: Batch) -> None:
         random = self._transport.random
         non_empty = np.flatnonzero(batch.lengths)
         if not len(non_empty):
             return
-        reads = batch.op is Op.READ
-        memory = self._transport.regions[batch.local_region] if reads else self._peer.regions[batch.remote_region][0]
+        memory = self._peer.regions[batch.remote_region]
         index = random.choice(non_empty.tolist())
-        start = int((batch.local_offsets if reads else batch.remote_offsets)[index])
+        start = int(batch.remote_offsets[index])
         memory[start + random.randrange(int(batch.lengths[index]))] ^= random.randrange(1, 256)
 
     def _fail_all(self) -> None:

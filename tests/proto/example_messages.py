@@ -111,9 +111,9 @@ def _frames() -> Iterator[wire.Frame]:
     queue = QueueAddress(
         gid="fe80:0000:0000:0000:0000:0000:0000:0001", qp_number=17, packet_sequence=3, lid=0, mtu=1024, reads=16
     )
-    regions = (wire.RegionInfo(1 << 30, wire.RegionKind.MEMFD, 4096, True),)
+    regions = (wire.RegionInfo(1 << 30, wire.RegionKind.MEMFD, 4096),)
     yield wire.Hello(identity, Path.RDMA, "00112233445566ff", 1, regions, queue)
-    yield wire.Welcome(identity, regions, wire.RailInfo(queue, (1 << 40, 7, 64), ((1 << 41, 8),)))
+    yield wire.Welcome(identity, wire.RailInfo(queue, (1 << 40, 7, 64)))
     yield wire.Refuse(identity, error)
     yield wire.Fail(GrantId(1 << 60), Epoch(5), error)
     yield wire.Checksums(GrantId(1 << 60), Epoch(5), (7, 1 << 63))

@@ -63,7 +63,7 @@ class RawPeer(Writer):
 
     def join(self, link: VerbsLink) -> None:
         """Be a rail of ``link``."""
-        link.add_rail(self.sock.fileno(), self.queue.qp, [self.memory.lkey], self.rail.mailbox, [])
+        link.add_rail(self.sock.fileno(), self.queue.qp, [self.memory.lkey], self.rail.mailbox)
 
     def ask(self, window: int, epoch: int, region: int = 0, op: int = 0) -> None:
         """For the keys of a window."""

@@ -48,7 +48,7 @@ class FalseTarget:
         sock, self.sock = socket.socketpair()
         self.link = connect_verbs(self.endpoint)
         with sock:
-            self.link.add_rail(sock.fileno(), self.near.qp, [self.registered.lkey], (0, 0, 1), [])
+            self.link.add_rail(sock.fileno(), self.near.qp, [self.registered.lkey], (0, 0, 1))
 
     def submit(self, window: int, seconds: float = math.inf, batch: int | None = None) -> None:
         place = np.zeros(1, np.int64)

@@ -458,7 +458,7 @@ class SimTransport:
         self._net = net
         self._port = port
 
-    def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True) -> int:
+    def register(self, memory: Bytes, fd: int | None = None) -> int:
         raise NotImplementedError("a port has one region, its memory")
 
     def deregister(self, region: int, seconds: float) -> bool:

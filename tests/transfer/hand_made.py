@@ -97,7 +97,7 @@ class Writer:
         """A link of the endpoint over the connection, which was greeted."""
         if self._link is None:
             if self.path is Path.SHM:
-                self._link = self.regions.endpoint.connect_shm(self.sock.fileno(), *self.ring, [])
+                self._link = self.regions.endpoint.connect_shm(self.sock.fileno(), *self.ring)
             else:
                 self._link = self.regions.endpoint.connect_tcp()
                 self._link.add_stream(self.sock.fileno())

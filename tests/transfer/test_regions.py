@@ -46,22 +46,22 @@ def test_peers_get_the_size_kind_and_access_of_memfd_file_and_private_memory_reg
 ) -> None:
     private = np.zeros(100, dtype=np.uint8)
     mapped = np.memmap(f"/proc/self/fd/{file}", dtype=np.uint8, mode="r+", shape=(8192,))
-    made = [regions.register(arena.bytes, arena.fd), regions.register(private, readable=False), regions.register(mapped, file)]
+    made = [regions.register(arena.bytes, arena.fd), regions.register(private), regions.register(mapped, file)]
     assert made == [0, 1, 2]
     near = regions.told(Path.SHM)
-    assert [(info.size, info.kind, info.readable) for info in near] == [
-        (8192, RegionKind.MEMFD, True),
-        (100, RegionKind.PROCESS, False),
-        (8192, RegionKind.FILE, True),
+    assert [(info.size, info.kind) for info in near] == [
+        (8192, RegionKind.MEMFD),
+        (100, RegionKind.PROCESS),
+        (8192, RegionKind.FILE),
     ]
     assert near[1].address == private.ctypes.data
     assert all(info.address == 0 for info in regions.told(Path.TCP))
-    assert regions.descriptors(readable_only=False) == [arena.fd, file]
-    told = peer_memories(near, [arena.fd, file], 77, readable_only=False)
+    assert regions.descriptors() == [arena.fd, file]
+    told = peer_memories(near, [arena.fd, file], 77)
     assert told == [
-        (0, arena.fd, 0, 0, 8192, True),
-        (2, -1, 77, private.ctypes.data, 100, False),
-        (1, file, 0, 0, 8192, True),
+        (0, arena.fd, 0, 0, 8192),
+        (2, -1, 77, private.ctypes.data, 100),
+        (1, file, 0, 0, 8192),
     ]
 
 
@@ -70,16 +70,6 @@ def test_sparse_region_is_registered_without_touching_a_page(regions: Regions) -
         region = regions.register(store.bytes, store.fd, is_sparse=True)
         regions.extend(region, [(0, 4096)])
         assert os.fstat(store.fd).st_blocks == 0
-    assert [regions.told(path)[region].readable for path in (Path.SHM, Path.TCP, Path.RDMA)] == [True, True, False]
-
-
-def test_shm_handshake_does_not_share_memory_that_peers_may_not_read(regions: Regions, arena: SharedArena) -> None:
-    regions.register(arena.bytes, arena.fd, readable=False)
-    assert regions.descriptors(readable_only=True) == []
-    (memory,) = peer_memories(regions.told(Path.SHM), [], 1, readable_only=True)
-    assert memory[5] is False
-    assert memory[1] == -1
-    assert memory[3] == 0
 
 
 def test_deregistered_region_keeps_its_index_and_is_advertised_with_size_zero(regions: Regions, arena: SharedArena) -> None:
@@ -90,8 +80,8 @@ def test_deregistered_region_keeps_its_index_and_is_advertised_with_size_zero(re
     assert regions.deregister(0, 5.0)
     near = regions.told(Path.SHM)
     assert [info.size for info in near] == [0, 10]
-    assert regions.descriptors(readable_only=False) == []
-    assert peer_memories(near, [], 5, readable_only=False)[0] == (2, -1, 0, 0, 0, False)
+    assert regions.descriptors() == []
+    assert peer_memories(near, [], 5)[0] == (2, -1, 0, 0, 0)
 
 
 def test_registering_more_than_the_maximum_number_of_regions_is_refused(regions: Regions) -> None:
@@ -104,24 +94,24 @@ def test_registering_more_than_the_maximum_number_of_regions_is_refused(regions:
 
 def test_peer_memory_regions_that_do_not_match_their_file_descriptors_are_refused(arena: SharedArena, file: int) -> None:
     def told(size: int, kind: RegionKind = RegionKind.MEMFD) -> list[RegionInfo]:
-        return [RegionInfo(size, kind, 0, True)]
+        return [RegionInfo(size, kind, 0)]
 
     with pytest.raises(ProtocolError, match="descriptors"):
-        peer_memories(told(8192), [], 1, readable_only=False)
+        peer_memories(told(8192), [], 1)
     with pytest.raises(ProtocolError, match="descriptors"):
-        peer_memories(told(8192, RegionKind.PROCESS), [arena.fd], 1, readable_only=False)
+        peer_memories(told(8192, RegionKind.PROCESS), [arena.fd], 1)
     with pytest.raises(ProtocolError, match="8192 bytes"):
-        peer_memories(told(8193), [arena.fd], 1, readable_only=False)
+        peer_memories(told(8193), [arena.fd], 1)
     reading, writing = os.pipe()
     with pytest.raises(ProtocolError, match="not a regular file"):
-        peer_memories(told(1), [reading], 1, readable_only=False)
+        peer_memories(told(1), [reading], 1)
     os.close(reading)
     os.close(writing)
     # A file that can be cut is not mapped, whatever it was called; one that cannot may be.
-    assert peer_memories(told(8192), [file], 1, readable_only=False)[0][0] == RegionKind.FILE
-    assert peer_memories(told(8192, RegionKind.FILE), [arena.fd], 1, readable_only=False)[0][0] == RegionKind.MEMFD
+    assert peer_memories(told(8192), [file], 1)[0][0] == RegionKind.FILE
+    assert peer_memories(told(8192, RegionKind.FILE), [arena.fd], 1)[0][0] == RegionKind.MEMFD
     grows = linux.memfd_create("grows", linux.MFD_ALLOW_SEALING)
     os.ftruncate(grows, 8192)
     fcntl.fcntl(grows, linux.F_ADD_SEALS, linux.F_SEAL_GROW)
-    assert peer_memories(told(8192), [grows], 1, readable_only=False)[0][0] == RegionKind.FILE
+    assert peer_memories(told(8192), [grows], 1)[0][0] == RegionKind.FILE
     os.close(grows)

@@ -134,13 +134,11 @@ class RegionInfo:
     Attributes:
         size: Size in bytes, or 0 if the region has been deregistered.
         address: Virtual address, used only for ``RegionKind.PROCESS``.
-        readable: Whether the peer may READ the region.
     """
 
     size: int
     kind: RegionKind
     address: int
-    readable: bool
 
     @property
     def has_descriptor(self) -> bool:
@@ -154,12 +152,10 @@ class RailInfo:
 
     Attributes:
         mailbox: Address, rkey and slot count of the buffer in which the initiator reports finished writes.
-        keys: Device address and rkey of each region, indexed by region ID. They are zero for an unreadable region.
     """
 
     queue: QueueAddress
     mailbox: tuple[int, int, int]
-    keys: tuple[tuple[int, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,9 +214,7 @@ class Welcome:
     """The response with which the listening side (the target) accepts a connection's HELLO message.
 
     Attributes:
-        regions: The target's memory regions, indexed by region ID. With ``Path.SHM``, the file descriptors of readable regions
-            are attached.
-        rail: The target's queue pair and memory keys, for ``Path.RDMA``.
+        rail: The target's queue pair and mailbox, for ``Path.RDMA``.
         addresses: For ``Path.RDMA``, the ports and GIDs at which the target accepts queue pairs.
         survey: HELLO can request a connectivity test for a list of pairs of local and remote RDMA addresses. For each pair, this
             has the target's queue pair or why it could not connect. It may cover only the start of the list.
@@ -228,7 +222,6 @@ class Welcome:
     """
 
     identity: Identity
-    regions: tuple[RegionInfo, ...]
     rail: RailInfo | None = None
     addresses: tuple[PortAddress, ...] = ()
     survey: tuple[TrialTarget | str, ...] = ()
@@ -412,8 +405,8 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             if frame.is_extra:
                 request["extra"] = True
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
-        case Welcome(identity, regions, rail):
-            response: dict[str, Any] = {"regions": _region_fields(regions)}
+        case Welcome(identity, rail):
+            response: dict[str, Any] = {}
             if rail is not None:
                 response["rail"] = asdict(rail)
             response["addresses"] = frame.addresses
@@ -476,7 +469,6 @@ def _read_welcome(body: bytes) -> Welcome:
     rail = _read_rail(fields["rail"]) if "rail" in fields else None
     return Welcome(
         _read_identity(fields),
-        _read_regions(fields["regions"]),
         rail,
         _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address),
         _read_list(fields.get("survey", []), MAX_TRIALS, _read_trial_target),
@@ -568,7 +560,7 @@ def _read_identity(fields: dict[str, Any]) -> Identity:
 
 
 def _region_fields(regions: tuple[RegionInfo, ...]) -> list[list[int | bool]]:
-    return [[region.size, region.kind.value, region.address, region.readable] for region in regions]
+    return [[region.size, region.kind.value, region.address] for region in regions]
 
 
 def _read_regions(value: Any) -> tuple[RegionInfo, ...]:
@@ -578,14 +570,14 @@ def _read_regions(value: Any) -> tuple[RegionInfo, ...]:
 
 
 def _read_region(value: Any) -> RegionInfo:
-    if not isinstance(value, list) or len(value) != 4 or type(value[3]) is not bool:
-        raise ValueError("a region must be [size, kind, address, readable]")
+    if not isinstance(value, list) or len(value) != 3:
+        raise ValueError("a region must be [size, kind, address]")
     size = checked.number(value[0], 1 << 63)
     kind = checked.number(value[1], 1 << 8)
     address = checked.number(value[2], 1 << 63)
     if address + size >= 1 << 63:
         raise ValueError("a region extends beyond the address space")
-    return RegionInfo(size, RegionKind(kind), address, value[3])
+    return RegionInfo(size, RegionKind(kind), address)
 
 
 def read_queue(value: Any) -> QueueAddress:
@@ -610,11 +602,9 @@ def read_queue(value: Any) -> QueueAddress:
 def _read_rail(value: Any) -> RailInfo:
     fields = checked.mapping(value)
     address, key, slots = checked.numbers(fields["mailbox"], 3)
-    if not isinstance(fields["keys"], list) or len(fields["keys"]) > MAX_REGIONS or not 0 < slots <= _MAX_SLOTS:
-        raise ValueError(f"a rail must have at most {MAX_REGIONS} keys and 1 to {_MAX_SLOTS} slots")
-    return RailInfo(
-        read_queue(fields["queue"]), (address, key, slots), tuple(checked.numbers(each, 2) for each in fields["keys"])
-    )
+    if not 0 < slots <= _MAX_SLOTS:
+        raise ValueError(f"a rail must have 1 to {_MAX_SLOTS} slots")
+    return RailInfo(read_queue(fields["queue"]), (address, key, slots))
 
 
 def error_fields(error: KvferryError) -> dict[str, Any]:

@@ -346,13 +346,12 @@ class InboundHandshake:
             rail = self._serve(frame, fds)
             self._is_served = True
             addresses = self._regions.adapters.list_addresses() if rail else ()
-            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail, addresses=addresses))
+            welcome = encode(Welcome(self._identity, rail, addresses=addresses))
         finally:
             close_all(fds)
         # WELCOME can still be sent here although the native endpoint already serves the socket. The endpoint only writes replies,
         # and the peer sends nothing until it has read WELCOME.
-        readable = self._regions.descriptors(readable_only=True) if self._path is Path.SHM else []
-        send_with_descriptors(self._sock, welcome, readable)
+        send_with_descriptors(self._sock, welcome, [])
 
     def _validate_hello(self, hello: Hello, fds: list[int]) -> None:
         path_matches = hello.path in ((Path.SHM,) if self._path is Path.SHM else (Path.TCP, Path.RDMA))
@@ -399,7 +398,7 @@ class InboundHandshake:
         files = fds[_RING_DESCRIPTORS:]
         if not all(_is_eventfd(fd) for fd in ring[1:]):
             raise ProtocolError("the ring's notification descriptors are not eventfds", where=self._where())
-        memories = peer_memories(hello.regions, files, peer_process(self._sock), readable_only=False)
+        memories = peer_memories(hello.regions, files, peer_process(self._sock))
         self._peers.serve_shm(peer, self._sock, ring, memories)
         return None
 

@@ -23,7 +23,7 @@ _HOLD_SECONDS = 5.0
 
 def serve_survey(sock: socket.socket, identity: Identity, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
     """Start answering a peer's request to test RDMA routes. The caller still owns ``sock``, and may close it."""
-    welcome = Welcome(identity, (), addresses=adapters.list_addresses(), port_problem=adapters.explain())
+    welcome = Welcome(identity, addresses=adapters.list_addresses(), port_problem=adapters.explain())
     with contextlib.ExitStack() as cleanup:
         survey = cleanup.enter_context(contextlib.closing(ServedSurvey(adapters, requests)))
         if not survey.requests:

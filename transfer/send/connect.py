@@ -71,13 +71,8 @@ def reached(endpoint: DataEndpoint, sock: socket.socket) -> DataEndpoint:
     return replace(endpoint, tcp=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
 
-def greet(
-    sock: socket.socket, hello: Hello, fds: Sequence[int], target: NodeAddress, seconds: float
-) -> tuple[Welcome, list[int]]:
+def greet(sock: socket.socket, hello: Hello, fds: Sequence[int], target: NodeAddress, seconds: float) -> Welcome:
     """Authenticate if mTLS is on, send HELLO with ``fds`` attached, and validate the response.
-
-    Returns:
-        The WELCOME frame and its attached file descriptors, which the caller must close.
 
     Raises:
         PeerUnavailableError: The peer did not respond, authentication failed, or it is not the incarnation ``target``.
@@ -99,21 +94,18 @@ def greet(
     except KvferryError as error:
         placed(error, where)
         raise
-    try:
-        match response:
-            case Welcome(identity, _):
-                _verify_identity(hello.identity, identity, target, where)
-                return response, peer_fds
-            case Refuse(identity, refusal):
-                _raise_refusal(hello.identity, identity, target, where, refusal)
-            case None:
-                hint = "Check the peer sidecar's log for the cause."
-                raise PeerUnavailableError("the peer closed the connection during the handshake", where=where, hint=hint)
-            case _:
-                raise ProtocolError(f"unexpected {type(response).__name__} frame in response to HELLO", where=where)
-    except BaseException:
+    if peer_fds:
         close_all(peer_fds)
-        raise
+        raise ProtocolError("the peer attached descriptors to its response", where=where)
+    if response is None:
+        hint = "Check the peer sidecar's log for the cause."
+        raise PeerUnavailableError("the peer closed the connection during the handshake", where=where, hint=hint)
+    if isinstance(response, Refuse):
+        _raise_refusal(hello.identity, response.identity, target, where, response.error)
+    if isinstance(response, Welcome):
+        _verify_identity(hello.identity, response.identity, target, where)
+        return response
+    raise ProtocolError(f"unexpected {type(response).__name__} frame in response to HELLO", where=where)
 
 
 def unreached(error: PeerUnavailableError) -> bool:

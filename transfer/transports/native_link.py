@@ -30,8 +30,8 @@ class NativeTransport:
         self._regions = regions
         self._links: weakref.WeakSet[NativeLink] = weakref.WeakSet()
 
-    def register(self, memory: npt.NDArray[np.uint8], fd: int | None = None, *, readable: bool = True) -> int:
-        return self._regions.register(memory, fd, readable=readable)
+    def register(self, memory: npt.NDArray[np.uint8], fd: int | None = None) -> int:
+        return self._regions.register(memory, fd)
 
     def deregister(self, region: int, seconds: float) -> bool:
         return self._regions.deregister(region, seconds)

@@ -1,7 +1,7 @@
 """Shared-memory transport for peers on the same host.
 
-Commands go through a shared ring, and the process that owns the destination copies the data. The handshake passes the ring and
-the regions as file descriptors. A region without a descriptor is read with process_vm_readv, if the kernel permits it.
+Commands go through a shared ring, and the target copies the data. The handshake passes the ring and
+the initiator's regions as file descriptors. A region without a descriptor is read with process_vm_readv, if permitted.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from kvferry.handoff import DataEndpoint
 from kvferry.transfer import native
 from kvferry.transfer.protocol.sockets import close_all
 from kvferry.transfer.protocol.wire import Hello, RegionKind
-from kvferry.transfer.regions import peer_memories
 from kvferry.transfer.send.connect import dial, greet, placed
 from kvferry.transfer.transports.native_link import NativeLink, NativeTransport
 from kvferry.types import NodeAddress, Path
@@ -38,16 +37,13 @@ class ShmTransport(NativeTransport):
         hello = Hello(self._identity, Path.SHM, secrets.token_hex(8), 0, advertised)
         with dial(endpoint, target, Path.SHM, seconds) as sock:
             ring = native.create_ring()
-            peer_fds: list[int] = []
             try:
-                local_fds = [*ring, *self._regions.descriptors(readable_only=False)]
-                welcome, peer_fds = greet(sock, hello, local_fds, target, seconds)
-                memories = peer_memories(welcome.regions, peer_fds, peer_process(sock), readable_only=True)
-                raw_link = self._regions.endpoint.connect_shm(sock.fileno(), *ring, memories)
+                greet(sock, hello, [*ring, *self._regions.descriptors()], target, seconds)
+                raw_link = self._regions.endpoint.connect_shm(sock.fileno(), *ring)
             except ProtocolError as error:
                 raise placed(error, Where(stage=Stage.CONNECT, peer=str(target), path=Path.SHM)) from None
             finally:
-                close_all([*ring, *peer_fds])
+                close_all(ring)
         reasons = sorted({_SLOW_PATH_REASONS[region.kind] for region in advertised if region.size})
         link = NativeLink(raw_link, ", ".join(filter(None, reasons)))
         self._links.add(link)

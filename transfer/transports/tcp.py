@@ -11,7 +11,7 @@ from kvferry.clock import Clock
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.transfer.fabric.stalls import StallWatch
-from kvferry.transfer.protocol.sockets import close_all, is_same_host
+from kvferry.transfer.protocol.sockets import is_same_host
 from kvferry.transfer.protocol.wire import Hello, Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.send.connect import dial, greet, reached
@@ -90,8 +90,7 @@ class TcpTransport(NativeTransport):
         def open_stream(hello: Hello, source: str, timeout: float) -> None:
             nonlocal is_remote
             with dial(resolved.pop(source, endpoint), target, Path.TCP, timeout, source) as sock:
-                _, unexpected_fds = greet(sock, hello, [], target, timeout)
-                close_all(unexpected_fds)
+                greet(sock, hello, [], target, timeout)
                 resolved[source] = reached(endpoint, sock)
                 is_remote = not is_same_host(sock)
                 native_link.add_stream(sock.fileno())

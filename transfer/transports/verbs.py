@@ -31,12 +31,11 @@ from kvferry.errors import (
 )
 from kvferry.handoff import DataEndpoint
 from kvferry.transfer.native.verbs import connect_verbs, try_pair
-from kvferry.transfer.protocol.sockets import close_all
-from kvferry.transfer.protocol.wire import Hello, Identity, RailInfo, RegionInfo
+from kvferry.transfer.protocol.wire import Hello, Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.send.connect import dial, greet, reached, unreached
 from kvferry.transfer.transports.native_link import NativeTransport
-from kvferry.transfer.transports.verbs_link import RdmaLink, Remote
+from kvferry.transfer.transports.verbs_link import RdmaLink
 from kvferry.transfer.verbs.adapters import Way, Ways
 from kvferry.transfer.verbs.address import PortGid
 from kvferry.transfer.verbs.connection import Queue, QueueAddress, sending_queue
@@ -227,8 +226,7 @@ class _Dialer:
         hello = Hello(self.identity, Path.RDMA, self._token, self._num_attempts, (), address, checksums=checksums)
         self._num_attempts = self._num_attempts % _MAX_ATTEMPT + 1
         with self._record_failure(address.key, None):
-            welcome, stray = greet(sock, hello, [], self.target, timeout)
-        close_all(stray)
+            welcome = greet(sock, hello, [], self.target, timeout)
         self._last_reached = reached(self.endpoint, sock)
         if (rail := welcome.rail) is None:
             raise ProtocolError("the peer's handshake response has no queue pair")
@@ -239,8 +237,7 @@ class _Dialer:
         offered_ports = {rail.queue.port}
         if not (is_failover or address.num_link_failures):  # In those cases, the peer does not choose by its GPU.
             offered_ports.update(each.port for each in welcome.addresses if each.key not in address.excluded)
-        remote = _describe_remote_regions(welcome.regions, rail)
-        self.link.add_rail(sock.fileno(), queue, way, rail.mailbox, remote, rail.queue, offered_ports)
+        self.link.add_rail(sock.fileno(), queue, way, rail.mailbox, rail.queue, offered_ports)
 
     @contextlib.contextmanager
     def _record_failure(self, source: PortGid, destination: PortGid | None) -> Iterator[None]:
@@ -283,9 +280,3 @@ def _probe_rail(queue: Queue, way: Way, mailbox: tuple[int, int, int], target: N
         hint = f"Try `ping -I {way.gid.netdev or way.gid.address}` to the peer, and run `kvferry doctor` on its host."
         what = f"the peer's RDMA device is unreachable from {way.adapter.port} ({way.gid})"
         raise PeerUnavailableError(what, where=where, why=str(error), hint=hint) from error
-
-
-def _describe_remote_regions(regions: tuple[RegionInfo, ...], rail: RailInfo) -> list[Remote]:
-    if len(rail.keys) != len(regions):
-        raise ProtocolError(f"the peer sent {len(rail.keys)} rkeys for {len(regions)} regions")
-    return [(address, info.size, key, info.readable) for info, (address, key) in zip(regions, rail.keys, strict=True)]

@@ -45,9 +45,6 @@ _UNUSED_SECONDS = 5.0
 _ACTIVE_SECONDS = 120.0
 """How long after its last transfer a connection keeps looking for better pairs of local and remote RDMA ports."""
 
-Remote = tuple[int, int, int, bool]
-"""A region of the target: (address, size in bytes, rkey, readable)."""
-
 
 def _compute_patience(port: Port) -> float:
     """Return the seconds for which a queue pair on ``port`` is kept during an outage, if no other can replace it.
@@ -354,7 +351,6 @@ class RdmaLink(ReconnectingLink):
         queue: Queue,
         way: Way,
         mailbox: tuple[int, int, int],
-        remote: list[Remote],
         peer: QueueAddress | None = None,
         offered_ports: Collection[str] = (),
     ) -> None:
@@ -377,7 +373,7 @@ class RdmaLink(ReconnectingLink):
         )
         self._rails.set_limits(port.settings.max_rail_bytes, port.settings.chain_length)
         with self._queues_lock:
-            self._queues[self._rails.add_rail(sock, queue.qp, local, mailbox, remote)] = rail
+            self._queues[self._rails.add_rail(sock, queue.qp, local, mailbox)] = rail
             was_retry = any(self._ports.count_failures(port))
             self._steering.record_connection(
                 self._clock.now(), crossed=self.peer_port not in ("", str(port)), was_retry=was_retry

@@ -217,16 +217,15 @@ class Adapters:
     def __len__(self) -> int:
         return len(self.ports)
 
-    def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool, is_sparse: bool = False) -> None:
+    def register(self, region: int, memory: npt.NDArray[np.uint8], *, is_sparse: bool = False) -> None:
         """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit.
 
-        If it ``is_sparse``, none of it is registered until :meth:`extend`, and peers cannot read it.
+        If it ``is_sparse``, none of it is registered until :meth:`extend`.
         """
         address = memory.ctypes.data
         whole = [(0, len(memory))]
-        # Memory that peers read must be one MR, because a handshake carries only one rkey for each region.
-        has_pieces = is_sparse or (not readable and len(plan_pieces(whole)) > 1)
-        host = PiecedMemory(address, len(memory)) if has_pieces else HostMemory(address, len(memory), readable)
+        has_pieces = is_sparse or len(plan_pieces(whole)) > 1
+        host = PiecedMemory(address, len(memory)) if has_pieces else HostMemory(address, len(memory))
         with self._changing:
             self._add_region(region, host, {each: host.register(each.adapter) for each in self._opened})
             self._locate_pool()
@@ -336,7 +335,7 @@ class Adapters:
             self._publish()
 
     def deregister(self, region: int) -> None:
-        """Deregister a memory region from every RDMA device. If a peer reads it afterwards, that peer's queue pair fails."""
+        """Deregister a memory region from every RDMA device."""
         with self._extending, self._changing:
             with self._lock:
                 memory = self._memories.pop(region, None)

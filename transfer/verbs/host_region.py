@@ -23,8 +23,7 @@ ShouldStop = Callable[[], bool]
 class HostRegion:
     """The ``length`` bytes at ``address``, of which some pieces are registered. It is used in place of a pyverbs MR.
 
-    One thread at a time may call :meth:`prepare` and :meth:`publish`. Any thread may call :meth:`release`. Peers cannot read the
-    memory, because a handshake carries only one rkey for each region.
+    One thread at a time may call :meth:`prepare` and :meth:`publish`. Any thread may call :meth:`release`.
 
     Attributes:
         lkey: The published pieces, as the native core takes them for both sending and receiving.

@@ -21,11 +21,10 @@ class HostMemory:
 
     address: int
     nbytes: int
-    is_readable: bool
 
     def register(self, adapter: Adapter) -> Registered:
-        mr = adapter.register(self.address, self.nbytes, readable=self.is_readable)
-        return Registered(mr, self.address, self.is_readable)
+        mr = adapter.register(self.address, self.nbytes, readable=False)
+        return Registered(mr, self.address)
 
     def close(self) -> None:
         pass
@@ -41,7 +40,7 @@ class PiecedMemory:
 
     def register(self, adapter: Adapter) -> Registered:
         """Return a registration that has no piece yet."""
-        return Registered(HostRegion(adapter, self.address, self.nbytes), self.address, False)
+        return Registered(HostRegion(adapter, self.address, self.nbytes), self.address)
 
     def close(self) -> None:
         pass
@@ -61,7 +60,7 @@ class DeviceMemory:
             self._cleanup = cleanup.pop_all()
 
     def register(self, adapter: Adapter) -> Registered:
-        return Registered(DmaBufRegion(adapter, self._buffers, self._pieces), 0, False)
+        return Registered(DmaBufRegion(adapter, self._buffers, self._pieces), 0)
 
     def close(self) -> None:
         self._cleanup.close()

@@ -110,12 +110,10 @@ class ServedRail:
     def info(self) -> RailInfo:
         """Return what the connecting peer needs from the handshake.
 
-        That is this queue pair's address, the buffer in which the peer reports its completed writes (the mailbox), and the rkeys
-        of the regions that it may read.
+        That is this queue pair's address, and the buffer in which the peer reports its completed writes (the mailbox).
         """
         mailbox = (self.mailbox.ctypes.data, self._key, len(self.mailbox) // SLOT_BYTES)
-        keys = tuple((region.address, region.mr.rkey) if region and region.readable else (0, 0) for region in self._way.regions)
-        return RailInfo(replace(self._queue.address(self._way.gid), is_only_layer=self._way.is_only_layer), mailbox, keys)
+        return RailInfo(replace(self._queue.address(self._way.gid), is_only_layer=self._way.is_only_layer), mailbox)
 
     def close(self) -> None:
         """Destroy the queue pair, then deregister the buffer in which the sender reports its completed writes."""

@@ -26,12 +26,10 @@ class Registered:
     Attributes:
         mr: The pyverbs memory region, a :class:`HostRegion` or a :class:`DmaBufRegion`.
         address: Virtual address of the first byte.
-        readable: Whether peers may read the region with RDMA READ.
     """
 
     mr: Any
     address: int
-    readable: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from kvferry.bench.handoff.instances import Instances
 from kvferry.bench.transfer.child import ChildSpec
 from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.processes import Pair
-from kvferry.bench.transfer.workload import Op, PageList, Task
+from kvferry.bench.transfer.workload import PageList, Task
 from kvferry.transfer.transports.tcp import TcpOptions
 
 __all__ = ["RawTransfers"]
@@ -32,7 +32,7 @@ class RawTransfers:
         pair = self._pairs.get(impl) or self._start(impl)
         pools = self._instances.pools
         with pools.transferring(num_blocks) as (tables,), pair.turn():
-            return pair.measure(Task(next(self._numbers), PageList(Op.WRITE, pools.list_pages(tables)))).seconds
+            return pair.measure(Task(next(self._numbers), PageList(pools.list_pages(tables)))).seconds
 
     def close(self) -> None:
         for pair in self._pairs.values():

@@ -66,7 +66,7 @@ def run_target(plan: ChildSpec, orders: Connection) -> None:
         while True:
             _poll_until_message(orders, target)
             task: Task = orders.recv()
-            target.prepare(task.number, task.work.op, task.work.pages(), task.turns)
+            target.prepare(task.number, task.work.pages(), task.turns)
             orders.send(True)
 
 
@@ -83,7 +83,7 @@ def run_initiator(plan: ChildSpec, orders: Connection) -> None:
         orders.send(True)
         while True:
             task: Task = orders.recv()
-            prepared = initiator.prepare(task.number, task.work.op, task.work.pages())
+            prepared = initiator.prepare(task.number, task.work.pages())
             orders.send(True)
             orders.recv()
             orders.send(_run(prepared, task, cpu_clock(plan.target_pid)))

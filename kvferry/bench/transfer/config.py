@@ -72,7 +72,7 @@ class BenchConfig(RdmaOptions):
     )
     peer: tuple[BenchPeer, ...] = _comparison((), "Other libraries to run on the same workload.", some_of(*BenchPeer))
     limit: bool = _comparison(False, "Also measure plain memory copies and plain sockets.", aliases=("--baseline",))
-    perftest: bool = _comparison(False, "Also run ib_read_bw and ib_write_bw at the same queue depth. Requires --paths rdma.")
+    perftest: bool = _comparison(False, "Also run ib_write_bw at the same queue depth. Requires --paths rdma.")
     plot: Path | None = option(None, "Write a throughput chart to this .png, .svg or .pdf file.", group="output", metavar="FILE")
     json: bool = option(False, "Print the results as JSON.", group="output")
 

@@ -174,9 +174,9 @@ def _connect(path: Path, endpoints: list[Endpoint], arenas: list[Arena]) -> Link
     with client, server:
         if path is Path.SHM:
             ring = create_ring()
-            memories = [(0, arena.fd, os.getpid(), 0, arena.size, True) for arena in arenas]
+            memories = [(0, arena.fd, os.getpid(), 0, arena.size) for arena in arenas]
             endpoints[1].serve_shm(server.fileno(), *ring, memories[:1])
-            link = endpoints[0].connect_shm(client.fileno(), *ring, memories[1:])
+            link = endpoints[0].connect_shm(client.fileno(), *ring)
             for descriptor in ring:
                 os.close(descriptor)
             return link

@@ -14,7 +14,6 @@ from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.bench.transfer.processes import PairError, Usage
 from kvferry.bench.transfer.results import Row
 from kvferry.bench.transfer.runner import Contender, list_contenders
-from kvferry.bench.transfer.workload import Op
 from kvferry.types import Path
 
 __all__ = ["count_layer_steps", "measure_layers"]
@@ -55,7 +54,7 @@ def _measure_row(config: BenchConfig, directory: FilePath, contender: Contender,
     return Row(
         impl=Impl.KVFERRY.value,
         path=path.value,
-        op=Op.WRITE.value,
+        op="write",
         pattern=BenchPattern.LAYERS.value,
         size=size,
         total=config.total,

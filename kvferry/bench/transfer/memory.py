@@ -8,7 +8,7 @@ import os
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.bench.transfer.workload import Op, Workload
+from kvferry.bench.transfer.workload import Workload
 from kvferry.kvstore.arena import create_arena
 
 __all__ = ["Region", "Regions", "WrongBytesError"]
@@ -78,7 +78,8 @@ class Check:
     """Verifies one transfer. Create it before the transfer and call :meth:`verify` afterwards."""
 
     def __init__(self, regions: Regions, work: Workload) -> None:
-        source, destination = (regions.target, regions.initiator) if work.op is Op.READ else (regions.initiator, regions.target)
+        source = regions.initiator
+        destination = regions.target
         self._source = source.pages(work.size)
         self._destination = destination.pages(work.size)
         source_pages, destination_pages = (offsets // np.uint64(work.size) for offsets in work.sides())

@@ -1,4 +1,4 @@
-"""Runs perftest's ``ib_read_bw`` and ``ib_write_bw`` between the same two RDMA ports as kvferry, as a reference."""
+"""Runs perftest's ``ib_write_bw`` between the same two RDMA ports as kvferry, as a reference."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from collections.abc import Iterator
 from kvferry.bench.transfer.devices import RdmaPort
 from kvferry.bench.transfer.processes import PairError
 from kvferry.bench.transfer.results import Sample
-from kvferry.bench.transfer.workload import Op
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.connection import Adapter
 
 __all__ = ["Perftest", "check_perftest"]
 
-_TOOLS = {Op.READ: "ib_read_bw", Op.WRITE: "ib_write_bw"}
+_TOOL = "ib_write_bw"
 _TIMEOUT_SECONDS = 60.0
 _PAUSE_SECONDS = 0.05
 _MAX_ATTEMPTS = 5
@@ -33,11 +32,11 @@ _MIN_REQUESTS = 5
 
 def check_perftest() -> ConfigError | None:
     """Return the error to raise if perftest is not installed, otherwise None."""
-    if all(map(shutil.which, _TOOLS.values())):
+    if shutil.which(_TOOL):
         return None
     return ConfigError(
-        f"--perftest needs {' and '.join(_TOOLS.values())}, which are not installed",
-        hint="Install them: apt-get install perftest, or dnf install perftest.",
+        f"--perftest needs {_TOOL}, which is not installed",
+        hint="Install it: apt-get install perftest, or dnf install perftest.",
     )
 
 
@@ -51,7 +50,7 @@ class Perftest:
         self._initiator, self._target = ends
         self._queue_pairs = queue_pairs
 
-    def measure(self, op: Op, size: int, total: int) -> Sample:
+    def measure(self, size: int, total: int) -> Sample:
         """Return perftest's own result, timed from the first request to the last completion. Raises PairError on failure."""
         with self._target.listen() as free:
             port = free.getsockname()[1]
@@ -61,13 +60,13 @@ class Perftest:
         flags += [f"--post_list={math.gcd(count, depth, max(1, _CHAIN_BYTES // size))}"]
         flags += ["--CPU-freq", "--noPeak", "--output=bandwidth"]
         for _ in range(_MAX_ATTEMPTS):
-            with _start_server([_TOOLS[op], *_port_flags(self._target), *flags]) as target:
-                output = _run_client([_TOOLS[op], *_port_flags(self._initiator), *flags, self._target.host], target)
+            with _start_server([_TOOL, *_port_flags(self._target), *flags]) as target:
+                output = _run_client([_TOOL, *_port_flags(self._initiator), *flags, self._target.host], target)
             mib_per_second = float(output.split()[-1])
             if mib_per_second:
                 break
         else:
-            raise PairError(f"{_TOOLS[op]} could not calibrate its clock {_MAX_ATTEMPTS} times; is the machine busy?")
+            raise PairError(f"{_TOOL} could not calibrate its clock {_MAX_ATTEMPTS} times; is the machine busy?")
         nbytes = count * size * self._queue_pairs
         return Sample(nbytes, nbytes / (mib_per_second * (1 << 20)))
 

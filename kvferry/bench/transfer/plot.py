@@ -22,7 +22,7 @@ _GRAYS = ("#444444", "#888888", "#bbbbbb")
 
 
 def plot(file: FilePath, rows: Sequence[Row]) -> None:
-    """Plot the lower of each contender's read and write throughput. The suffix of ``file`` selects the format.
+    """Plot each contender's throughput. The suffix of ``file`` selects the format.
 
     Raises:
         ConfigError: The file cannot be written.
@@ -51,7 +51,7 @@ def _draw_panel(axes: Axes, rows: Sequence[Row]) -> None:
         bars = axes.bar(positions, rates, width, label=label, color=None if is_sweep else _COLORS.get(impl) or next(grays))
         axes.bar_label(bars, [f"{rate:.{2 if rate < 1 else 1}f}" if rate else "n/a" for rate in rates], fontsize=7)
     axes.set_xticks(range(len(sizes)), [f"{size_text(size)} pages" for size in sizes])
-    axes.set_ylabel("GB/s (lower of read and write)")
+    axes.set_ylabel("GB/s")
     axes.margins(y=0.1)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.1), ncols=2, frameon=False, fontsize=8)

@@ -18,7 +18,7 @@ _PAGE = ["page"]
 
 
 def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
-    """Print one table per pattern, with read and write side by side, followed by the ratios in ``found``."""
+    """Print one table per pattern, followed by the ratios in ``found``."""
     for pattern in dict.fromkeys(row.pattern for row in rows):
         _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
     console.print("threads: per process, counting those that move data or busy-poll")
@@ -26,9 +26,7 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
     _show_layers(console, rows)
     if not found:
         return
-    table = _build_table(
-        "kvferry / contender (worse of read and write)", ["path", "pattern", "contender"], [*_PAGE, "GB/s", "CPU", "p50"]
-    )
+    table = _build_table("kvferry / contender", ["path", "pattern", "contender"], [*_PAGE, "GB/s", "CPU", "p50"])
     for ratio in found:
         figures = [_format_number(value, 2) for value in (ratio.gbps, ratio.cpu, ratio.p50)]
         table.add_row(ratio.path, ratio.pattern, format_impl(ratio.against), size_text(ratio.size), *figures)
@@ -37,18 +35,13 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
 
 def _show_rows(console: Console, pattern: str, rows: Sequence[Row]) -> None:
     table = _build_table(
-        f"Pattern {pattern}: read/write, medians",
+        f"Pattern {pattern}: medians",
         ["", "path"],
         ["threads", "streams", *_PAGE, "GB/s", "CPU s/GB", "p50 µs", "p99 µs", "peak MiB", "private MiB"],
     )
-    lines: dict[tuple[str, str, int | None, int], list[Row]] = {}
     for row in rows:
-        lines.setdefault((row.impl, row.path, row.streams, row.size), []).append(row)
-    for (impl, path, streams, size), ops in lines.items():
-        figures = ["/".join(cells) if any(cells) else "" for cells in zip(*map(_format_cells, ops), strict=True)]
-        table.add_row(
-            format_impl(impl), path, _format_number(ops[0].data_threads, 0), _format_number(streams, 0), size_text(size), *figures
-        )
+        counts = [_format_number(count, 0) for count in (row.data_threads, row.streams)]
+        table.add_row(format_impl(row.impl), row.path, *counts, size_text(row.size), *_format_cells(row))
     console.print(table)
 
 
@@ -121,12 +114,10 @@ def _show_many(console: Console, rows: Sequence[Row]) -> None:
     many = [row for row in rows if row.finish_spread is not None]
     if not many:
         return
-    table = _build_table(
-        "Concurrent batches", ["", "path", "op"], ["streams", *_PAGE, "GB/s", "sequential GB/s", "last/first finish"]
-    )
+    table = _build_table("Concurrent batches", ["", "path"], ["streams", *_PAGE, "GB/s", "sequential GB/s", "last/first finish"])
     for row in many:
         figures = [_format_number(value, 2) for value in (row.gbps, row.single_gbps, row.finish_spread)]
-        table.add_row(row.impl, row.path, row.op, _format_number(row.streams, 0), size_text(row.size), *figures)
+        table.add_row(row.impl, row.path, _format_number(row.streams, 0), size_text(row.size), *figures)
     console.print(table)
 
 

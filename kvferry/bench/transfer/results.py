@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from operator import attrgetter
 
 from kvferry.bench.transfer.contenders.registry import Impl
 
@@ -85,9 +85,9 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Ratio:
-    """kvferry's figures divided by those of ``against``, each for the direction (read or write) in which kvferry does worse.
+    """kvferry's figures divided by those of ``against``.
 
-    Higher is better for ``gbps``; lower is better for ``cpu`` and ``p50``. ``op`` is the direction used for ``gbps``.
+    Higher is better for ``gbps``; lower is better for ``cpu`` and ``p50``.
     """
 
     path: str
@@ -130,7 +130,7 @@ def summarize_samples(row: Row, found: SampleSet) -> Row:
 def recommend_streams(rows: Sequence[Row]) -> dict[str, dict[int, int]]:
     """Return the smallest stream count within 5% of the best throughput, keyed by path and page size.
 
-    A stream count's throughput is the geometric mean over all patterns and both directions.
+    A stream count's throughput is the geometric mean over all patterns.
     """
     rates: dict[tuple[str, int], dict[int, list[float]]] = {}
     for row in rows:
@@ -146,22 +146,17 @@ def recommend_streams(rows: Sequence[Row]) -> dict[str, dict[int, int]]:
 
 def ratios(rows: Sequence[Row]) -> list[Ratio]:
     """Compare kvferry with every other contender on the measurements that both completed."""
-    ours = {(row.path, row.pattern, row.size, row.op): row for row in rows if row.impl == Impl.KVFERRY.value}
-    others = [
-        row for row in rows if row.impl != Impl.KVFERRY.value and row.gbps and (row.path, row.pattern, row.size, row.op) in ours
-    ]
-
-    def group_key(row: Row) -> tuple[str, str, int, str]:
-        return (row.path, row.pattern, row.size, row.impl)
-
+    ours = {(row.path, row.pattern, row.size): row for row in rows if row.impl == Impl.KVFERRY.value}
     result = []
-    for (path, pattern, size, against), group in groupby(sorted(others, key=group_key), key=group_key):
-        pairs = [(ours[path, pattern, size, row.op], row) for row in group]
-        rates = [(mine.gbps / row.gbps, row.op) for mine, row in pairs if mine.gbps and row.gbps]
-        if not rates:
+    for row in sorted(rows, key=attrgetter("path", "pattern", "size", "impl")):
+        mine = ours.get((row.path, row.pattern, row.size))
+        if row.impl == Impl.KVFERRY.value or mine is None or not (mine.gbps and row.gbps):
             continue
-        rate, op = min(rates)
-        cpu = [mine.cpu_s_per_gb / row.cpu_s_per_gb for mine, row in pairs if mine.cpu_s_per_gb is not None and row.cpu_s_per_gb]
-        p50 = [mine.p50_us / row.p50_us for mine, row in pairs if mine.p50_us is not None and row.p50_us]
-        result.append(Ratio(path, pattern, size, against, rate, op, max(cpu, default=None), max(p50, default=None)))
+        cpu = _divide(mine.cpu_s_per_gb, row.cpu_s_per_gb)
+        p50 = _divide(mine.p50_us, row.p50_us)
+        result.append(Ratio(row.path, row.pattern, row.size, row.impl, mine.gbps / row.gbps, row.op, cpu, p50))
     return result
+
+
+def _divide(ours: float | None, theirs: float | None) -> float | None:
+    return ours / theirs if ours is not None and theirs else None

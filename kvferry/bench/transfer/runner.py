@@ -19,7 +19,7 @@ from kvferry.bench.transfer.perftest import Perftest
 from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.results import Row, Sample, SampleSet, summarize_samples
 from kvferry.bench.transfer.sweep import Variant, list_variants
-from kvferry.bench.transfer.workload import BATCHES, Op, Task, Timing, Warmup, Workload
+from kvferry.bench.transfer.workload import BATCHES, Task, Timing, Warmup, Workload
 from kvferry.types import Path
 
 __all__ = ["Contender", "Measurement", "Runner", "list_contenders", "list_measurements"]
@@ -49,7 +49,6 @@ class Measurement:
 
     pattern: BenchPattern
     size: int
-    op: Op
 
 
 def list_contenders(config: BenchConfig) -> list[Contender]:
@@ -80,7 +79,7 @@ def list_contenders(config: BenchConfig) -> list[Contender]:
 def list_measurements(config: BenchConfig) -> list[Measurement]:
     """List the measurements of one round in order. The "layers" pattern is excluded because it runs separately."""
     patterns = [pattern for pattern in config.patterns if pattern is not BenchPattern.LAYERS]
-    return [Measurement(*combination) for combination in itertools.product(patterns, config.sizes, Op)]
+    return [Measurement(*combination) for combination in itertools.product(patterns, config.sizes)]
 
 
 class Runner:
@@ -161,14 +160,13 @@ class Runner:
         )
         pair = self._pairs[contender] = Pair(plan)
         with pair.turn():
-            for op in Op:
-                pair.measure(Task(next(self._task_ids), Warmup(op, self._regions.size)))
+            pair.measure(Task(next(self._task_ids), Warmup(self._regions.size)))
 
     def _run_measurement(self, pair: Pair | Perftest, measurement: Measurement, round_index: int, samples: SampleSet) -> None:
         config = self._config
         size = measurement.size
         if isinstance(pair, Perftest):
-            samples.samples.append(pair.measure(measurement.op, size, config.total))
+            samples.samples.append(pair.measure(size, config.total))
             return
         many = measurement.pattern is BenchPattern.MANY
         if many:
@@ -205,7 +203,7 @@ class Runner:
         return timing, Sample(work.total * turns, timing.seconds, timing.cpu_seconds, usage.peak_mib, usage.own_mib)
 
     def _build_workload(self, measurement: Measurement, round_index: int, total: int, batches: int = 1) -> Workload:
-        return Workload(measurement.op, measurement.pattern, measurement.size, total, self._regions.size, round_index, batches)
+        return Workload(measurement.pattern, measurement.size, total, self._regions.size, round_index, batches)
 
     def _empty_row(self, contender: Contender, measurement: Measurement) -> Row:
         threads = {Impl.KVFERRY: self._config.threads, Impl.LIMIT_TWO_THREADS: 2, Impl.MEMCPY: 1, Impl.LIMIT: 1}.get(
@@ -214,7 +212,7 @@ class Runner:
         return Row(
             impl=contender.impl.value,
             path=contender.path.value,
-            op=measurement.op.value,
+            op="write",
             pattern=measurement.pattern.value,
             size=measurement.size,
             total=self._config.total,

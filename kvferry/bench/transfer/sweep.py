@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kvferry.bench.transfer.results import Row, recommend_streams
-from kvferry.bench.transfer.workload import Op
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.types import Path
 
@@ -38,8 +37,8 @@ def list_variants(base: RdmaSettings) -> list[Variant]:
 
 
 def measure_gains(rows: Sequence[Row]) -> dict[tuple[int, str], float]:
-    """Return each variant's throughput relative to the base settings, by page size and flag. Sidecars only write."""
-    writes = [(row, row.gbps) for row in rows if row.gbps and not row.error and row.op == Op.WRITE.value]
+    """Return each variant's throughput relative to the base settings, by page size and flag."""
+    writes = [(row, row.gbps) for row in rows if row.gbps and not row.error]
     bases = {(row.path, row.pattern, row.size, row.streams): rate for row, rate in writes if not row.variant}
     gains: dict[tuple[int, str], list[float]] = {}
     for row, rate in writes:

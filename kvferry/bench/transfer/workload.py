@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum
 
 import numpy as np
 import numpy.typing as npt
 
 from kvferry.bench.transfer.config import BenchPattern
 
-__all__ = ["BATCHES", "Offsets", "Op", "PageList", "Pages", "Task", "Timing", "Warmup", "Workload", "region_bytes"]
+__all__ = ["BATCHES", "Offsets", "PageList", "Pages", "Task", "Timing", "Warmup", "Workload", "region_bytes"]
 
 Offsets = npt.NDArray[np.uint64]
 
@@ -23,13 +22,6 @@ BATCHES = 64
 """The number of concurrent batches in the "many" pattern, and the maximum number of pages per batch."""
 _SCATTER_FACTOR = 16
 _MAX_REGION_BYTES = 1 << 30
-
-
-class Op(Enum):
-    """The transfer direction: READ copies from the target to the initiator, and WRITE from the initiator to the target."""
-
-    READ = "read"
-    WRITE = "write"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +41,6 @@ class Pages:
 class Workload:
     """A transfer of ``total`` bytes in ``size``-byte pages, split into ``batches`` batches. ``seed`` selects the pages."""
 
-    op: Op
     pattern: BenchPattern
     size: int
     total: int
@@ -62,7 +53,7 @@ class Workload:
         half = self.region // 2
         count = self.total // self.size
         slots = half // self.size
-        rng = np.random.default_rng([self.seed, self.size, self.op is Op.READ])
+        rng = np.random.default_rng([self.seed, self.size])
         if self.pattern is BenchPattern.CONTIGUOUS:
             first = rng.integers(0, slots - count, size=2, endpoint=True)
             source = np.arange(count) + first[0]
@@ -73,8 +64,7 @@ class Workload:
 
     def pages(self) -> list[Pages]:
         """Return the batches to transfer. Both sides compute the same result."""
-        source, destination = self.sides()
-        local, remote = (destination, source) if self.op is Op.READ else (source, destination)
+        local, remote = self.sides()
         lengths = np.full(len(local), self.size, np.uint64)
         parts = (np.array_split(array, self.batches) for array in (local, remote, lengths))
         return [Pages(*(np.ascontiguousarray(array) for array in batch)) for batch in zip(*parts, strict=True)]
@@ -84,7 +74,6 @@ class Workload:
 class Warmup:
     """A workload that transfers the entire source half once, to warm up every mapping."""
 
-    op: Op
     region: int
     size: int = 1 << 20
 
@@ -94,9 +83,8 @@ class Warmup:
         starts = np.arange(0, half, self.size, dtype=np.uint64)
         lengths = np.minimum(np.uint64(self.size), np.uint64(half) - starts)
         destination = starts + np.uint64(half)
-        local, remote = (destination, starts) if self.op is Op.READ else (starts, destination)
         cuts = range(64, len(starts), 64)
-        parts = (np.split(array, cuts) for array in (local, remote, lengths))
+        parts = (np.split(array, cuts) for array in (starts, destination, lengths))
         return [Pages(*batch) for batch in zip(*parts, strict=True)]
 
 
@@ -104,7 +92,6 @@ class Warmup:
 class PageList:
     """A workload of one batch whose pages the caller has chosen."""
 
-    op: Op
     batch: Pages
 
     def pages(self) -> list[Pages]:

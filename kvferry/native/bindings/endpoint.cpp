@@ -4,13 +4,13 @@
 namespace kvferry::bindings {
 namespace {
 
-using MemoryTuple = std::tuple<int, int, int, uint64_t, uint64_t, bool>;
+using MemoryTuple = std::tuple<int, int, int, uint64_t, uint64_t>;
 
 PeerMemories open_peer_memories(const std::vector<MemoryTuple>& given) {
     PeerMemories memories;
-    for (auto& [kind, fd, pid, address, size, readable] : given) {
+    for (auto& [kind, fd, pid, address, size] : given) {
         require(kind >= 0 && kind <= 2, "peer memory kind must be 0 (memfd), 1 (file) or 2 (process)");
-        memories.push_back(std::make_unique<PeerMemory>(static_cast<PeerMemory::Source>(kind), fd, pid, address, size, readable));
+        memories.push_back(std::make_unique<PeerMemory>(static_cast<PeerMemory::Source>(kind), fd, pid, address, size));
     }
     return memories;
 }
@@ -60,17 +60,17 @@ void bind_endpoint(nb::module_& m) {
         .def(nb::init<unsigned>(), "copy_threads"_a = 0)
         .def(
             "register",
-            [](PyEndpoint& self, Bytes memory, bool remote_read, bool is_sparse) {
+            [](PyEndpoint& self, Bytes memory, bool is_sparse) {
                 uint32_t region;
                 {
                     ReleasedGil released;
                     if (!is_sparse) prefault(memory.data(), memory.size());
-                    region = self.endpoint.add_region(memory.data(), memory.size(), remote_read);
+                    region = self.endpoint.add_region(memory.data(), memory.size());
                 }
                 self.memories[region] = nb::cast(memory);
                 return region;
             },
-            "memory"_a.noconvert(), nb::kw_only(), "remote_read"_a = true, "is_sparse"_a = false)
+            "memory"_a.noconvert(), nb::kw_only(), "is_sparse"_a = false)
         .def(
             "deregister",
             [](PyEndpoint& self, uint32_t region, double seconds) {
@@ -133,14 +133,12 @@ void bind_endpoint(nb::module_& m) {
         .def("wake", [](PyEndpoint& self) { self.endpoint.wake(); })
         .def(
             "connect_shm",
-            [](PyEndpoint& self, int sock, int ring, int sq, int cq, const std::vector<MemoryTuple>& memories) {
+            [](PyEndpoint& self, int sock, int ring, int sq, int cq) {
                 Fd owned = Fd::copy_of(sock), sq_event = Fd::copy_of(sq), cq_event = Fd::copy_of(cq);
                 ReleasedGil released;
-                auto mapped = open_peer_memories(memories);
-                return PyLink{self.endpoint.connect_shm(std::move(owned), ring, std::move(sq_event), std::move(cq_event),
-                                                        std::move(mapped))};
+                return PyLink{self.endpoint.connect_shm(std::move(owned), ring, std::move(sq_event), std::move(cq_event))};
             },
-            nb::keep_alive<0, 1>(), "sock_fd"_a, "ring_fd"_a, "sq_event_fd"_a, "cq_event_fd"_a, "memories"_a)
+            nb::keep_alive<0, 1>(), "sock_fd"_a, "ring_fd"_a, "sq_event_fd"_a, "cq_event_fd"_a)
         .def(
             "connect_tcp", [](PyEndpoint& self, uint64_t max_unacked) { return PyLink{self.endpoint.connect_tcp(max_unacked)}; },
             nb::keep_alive<0, 1>(), "max_unacked"_a = 8 << 20)

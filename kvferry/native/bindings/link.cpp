@@ -62,7 +62,7 @@ nb::object submit(const PyLink& self, uint64_t batch, int op, int traffic, uint6
                   const IndexArray& remote_offsets, const IndexArray& lengths, double deadline,
                   const std::optional<IndexArray>& local_steps, const std::optional<IndexArray>& remote_steps) {
     require(batch > 0, "the batch ID must be positive");
-    require(op == 0 || op == 1, "op must be 0 (read) or 1 (write)");
+    require(op == 1, "op must be 1 (write)");
     require(traffic >= 0 && traffic < kNumClasses, "traffic must be 0 (hand-off), 1 (store) or 2 (background)");
     require(tag.size() == sizeof(Tag), "tag must be 16 bytes long");
     size_t count = lengths.size();
@@ -75,16 +75,12 @@ nb::object submit(const PyLink& self, uint64_t batch, int op, int traffic, uint6
     const uint64_t *local = local_offsets.data(), *remote = remote_offsets.data(), *length = lengths.data();
     const uint64_t* local_step = local_steps ? local_steps->data() : &from_zero;
     const uint64_t* remote_step = remote_steps ? remote_steps->data() : &from_zero;
-    Request request{batch, op == 0, traffic, window, epoch, {}, local_region, remote_region, deadline};
+    Request request{batch, traffic, window, epoch, {}, local_region, remote_region, deadline};
     memcpy(request.tag.bytes, tag.c_str(), sizeof(Tag));
     Status status;
     {
         std::optional<ReleasedGil> released;
-        if (request.read || steps * count > kMaxMergedWithGil) released.emplace();
-        if (request.read) {
-            std::swap(local, remote);
-            std::swap(local_step, remote_step);
-        }
+        if (steps * count > kMaxMergedWithGil) released.emplace();
         std::vector<Extent> extents = ExtentBuffers::take(steps * count);
         for (size_t k = 0; k < steps; ++k) {
             for (size_t i = 0; i < count; ++i) append(extents, {local_step[k] + local[i], remote_step[k] + remote[i], length[i]});
@@ -109,7 +105,7 @@ nb::list poll_link(const PyLink& self, double seconds) {
     return out;
 }
 
-// The part of a TCP link's API that the pure-Python fallback lacks.
+// Measures and adjusts a TCP link.
 struct TcpControls {
     explicit TcpControls(const PyLink& owner) : link(owner.tcp()) { require(link != nullptr, "expected a TCP link"); }
     TcpLink* link;

@@ -1,4 +1,4 @@
-// Python bindings for kvferry.native._core. The API is documented in kvferry.transfer.native.fallback.
+// Python bindings for kvferry.native._core. The API is documented in _core.pyi.
 #include "bindings/support.hpp"
 
 NB_MODULE(_core, m) {

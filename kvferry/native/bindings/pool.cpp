@@ -134,7 +134,6 @@ void bind_field(nb::class_<Table>& table, const char* name, Get get) {
     bind_field(table, "get_stored_at", [](Table& t, Id id) { return t.records[id].stored_at; });
     bind_field(table, "get_used_at", [](Table& t, Id id) { return t.records[id].used_at; });
     bind_field(table, "get_acquired_at", [](Table& t, Id id) { return t.records[id].queued_at; });
-    bind_field(table, "get_may_be_sampled", [](Table& t, Id id) { return t.records[id].is_sampled || !t.records[id].is_stored; });
     bind_field(table, "get_retained_until", [](Table& t, Id id) { return t.retention.get_deadline(id); });
     bind_field(table, "get_namespace", [](Table& t, Id id) { return t.namespaces.get_name(t.records[id].space); });
     bind_field(table, "get_key", [](Table& t, Id id) { return write_key_of(t, t.records[id].is_stored ? id : kNone); });

@@ -1,4 +1,4 @@
-// Binds the router's stream relay. It has no fallback; the API is documented in router/native.pyi.
+// Binds the router's stream relay. The API is documented in router/native.pyi.
 #include "relay/relay.hpp"
 
 #include <limits>

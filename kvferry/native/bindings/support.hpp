@@ -34,7 +34,7 @@ struct ReleasedGil {
     Deferred::Scope immediate{false};
 };
 
-// The Python Status members and Event class, cached so that the core returns the same types as the fallback.
+// The Python Status members and Event class, which the core returns.
 struct PythonTypes {
     std::array<nb::object, kNumStatuses> statuses;
     nb::object event;

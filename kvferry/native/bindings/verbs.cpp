@@ -120,7 +120,6 @@ struct PyVerbsLink : PyLink {
 }  // namespace
 
 void bind_verbs(nb::module_& m) {
-    using RegionTuple = std::tuple<uint64_t, uint64_t, uint32_t, bool>;
     nb::class_<PyPieceTable>(m, "PieceTable")
         .def(nb::init<>())
         .def("replace", &replace_pieces)
@@ -129,17 +128,14 @@ void bind_verbs(nb::module_& m) {
         .def(
             "add_rail",
             [](const PyVerbsLink& self, int sock, nb::handle qp, nb::list local_keys,
-               std::tuple<uint64_t, uint32_t, uint32_t> mailbox, const std::vector<RegionTuple>& regions) {
+               std::tuple<uint64_t, uint32_t, uint32_t> mailbox) {
                 PieceTables local;
                 for (nb::handle keys : local_keys) local.push_back(read_piece_table(keys));
-                std::vector<RemoteRange> remote;
-                for (auto& [address, size, key, readable] : regions) remote.push_back({0, size, address, key, readable});
                 auto [address, key, slots] = mailbox;
                 require(slots > 0, "the mailbox must have at least one slot");
-                return self.rails().add_rail(Fd::copy_of(sock), unwrap_qp(qp), std::move(local), {address, key, slots},
-                                             std::move(remote));
+                return self.rails().add_rail(Fd::copy_of(sock), unwrap_qp(qp), std::move(local), {address, key, slots});
             },
-            "sock_fd"_a, "pair"_a, "local_keys"_a, "mailbox"_a, "regions"_a)
+            "sock_fd"_a, "pair"_a, "local_keys"_a, "mailbox"_a)
         .def("gone_rails",
              [](const PyVerbsLink& self) {
                  nb::list out;
@@ -220,7 +216,7 @@ void bind_verbs(nb::module_& m) {
             PostSend taken = [](ibv_qp*, ibv_send_wr*, ibv_send_wr**) { return 0; };
             if (post_send) taken = reinterpret_cast<PostSend>(post_send);
             ReleasedGil released;
-            return post_writes({false, memory, keys, remotes, elements}, local.data(), remote.data(), lengths.data(),
+            return post_writes({memory, keys, remotes, elements}, local.data(), remote.data(), lengths.data(),
                                lengths.size(), taken);
         },
         "memory"_a, "key"_a, "ranges"_a, "elements"_a, "local_offsets"_a, "remote_offsets"_a, "lengths"_a, "post_send"_a = 0);

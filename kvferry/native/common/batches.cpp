@@ -8,7 +8,7 @@ namespace kvferry {
 Command Job::command() const {
     Command command{};
     command.magic_or_size = kMagic;
-    command.kind = batch->request.read ? Kind::read : Kind::write;
+    command.kind = Kind::write;
     command.op = batch->op;
     command.slice = slice;
     command.slices = static_cast<uint32_t>(batch->slices.size());
@@ -130,7 +130,7 @@ Status Batches::add(std::shared_ptr<Batch> batch, double now) {
     batch->started = now;
     // Frames share a window and differ in their tags. Interleaved, they would all complete at once and leave the link idle.
     bool is_bulk = batch->slices.size() > 1 || batch->nbytes > kSliceBytes;
-    if (const Request& request = batch->request; !request.read && is_bulk) {
+    if (const Request& request = batch->request; is_bulk) {
         double latest = -INFINITY;
         for (auto& other : queues_[static_cast<size_t>(request.traffic)])
             if (other->request.window == request.window && memcmp(&other->request.tag, &request.tag, sizeof(Tag)) &&
@@ -196,7 +196,7 @@ bool Batches::take(Job& job) {
                 batch->retries.pop_back();
             }
             update_in_flight(*batch, job.slice, 1);
-            if (pins_on_take(*batch)) ++batch->num_pins;
+            if (pins_on_take_) ++batch->num_pins;
             if (batch->has_slices()) enqueue(batch, false);
             job.batch = std::move(batch);
             return true;
@@ -228,17 +228,6 @@ void Batches::unpin(const std::shared_ptr<Batch>& batch, double now) {
     std::lock_guard lock(mutex_);
     --batch->num_pins;
     complete_if_done(batch, now);
-}
-
-std::shared_ptr<Batch> Batches::pin(uint64_t op, uint32_t slice, uint64_t nbytes) {
-    std::lock_guard lock(mutex_);
-    auto found = by_op_.find(op);
-    if (found == by_op_.end()) return nullptr;
-    auto batch = found->second;
-    if (batch->aborted || batch->complete || slice >= batch->slices.size() || batch->slices[slice].nbytes != nbytes)
-        return nullptr;
-    ++batch->num_pins;
-    return batch;
 }
 
 bool Batches::acknowledge(uint64_t op, uint32_t slice, Status status, double now) {
@@ -332,12 +321,6 @@ void Batches::fail_all(Status status, double now) {
     by_op_.clear();
     in_flight_bytes_ = in_flight_slices_ = 0;
     slots_.fill(false);
-}
-
-void Batches::add_completion(const Completion& completion) {
-    std::lock_guard lock(mutex_);
-    completions_.push_back(completion);
-    ready_.store(completions_.size(), std::memory_order_release);
 }
 
 void Batches::completions(std::vector<Completion>& out) {

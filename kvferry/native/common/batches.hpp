@@ -36,7 +36,6 @@ struct Slice {
 
 struct Request {
     uint64_t id;
-    bool read;
     int traffic;
     uint64_t window;
     uint32_t epoch;
@@ -50,7 +49,7 @@ struct Request {
 struct Batch {
     Request request;
     RegionRef local;
-    std::vector<Extent> extents;  // For a read, src is remote; for a write, dst is remote.
+    std::vector<Extent> extents;  // `dst` is remote.
     std::vector<Slice> slices;
     uint64_t nbytes = 0;
     uint64_t op = 0;  // The batch's ID on the wire; 0 until its first slice is taken.
@@ -90,8 +89,8 @@ struct Job {
 
 class Batches {
 public:
-    // The flags select whether take() pins the batch for reads and for writes.
-    Batches(bool pin_reads, bool pin_writes) : pin_reads_(pin_reads), pin_writes_(pin_writes) {}
+    // The flag selects whether take() pins the batch.
+    explicit Batches(bool pins_on_take) : pins_on_take_(pins_on_take) {}
 
     // Splits the batch's extents into slices. The caller has validated their sizes.
     static void split(Batch& batch, uint64_t slice_bytes = kSliceBytes);
@@ -112,8 +111,6 @@ public:
     // failed.
     void requeue(const Job& job, bool pinned, double now);
     void unpin(const std::shared_ptr<Batch>& batch, double now);
-    // Pins a batch to receive a read payload. Returns null if the payload should be discarded.
-    std::shared_ptr<Batch> pin(uint64_t op, uint32_t slice, uint64_t nbytes);
     // Records a slice's result. Returns false if that slice is not in flight.
     bool acknowledge(uint64_t op, uint32_t slice, Status status, double now);
 
@@ -127,11 +124,6 @@ public:
     double busy_seconds(double now);
     // Completes every batch with `status`. Call this only once all memory access has stopped and no reply can arrive.
     void fail_all(Status status, double now);
-
-    // Inline reads bypass the queue: they check has_room(), which bounds unpolled completions, then call
-    // add_completion().
-    bool has_room() const { return ready_.load(std::memory_order_relaxed) < kMaxBatches; }
-    void add_completion(const Completion& completion);
 
     // Moves all pending completions to `out`.
     void completions(std::vector<Completion>& out);
@@ -152,10 +144,8 @@ private:
     void complete(const std::shared_ptr<Batch>& batch, Status status, double now);
 
     void update_in_flight(Batch& batch, uint32_t slice, int change);
-    bool pins_on_take(const Batch& batch) const { return batch.request.read ? pin_reads_ : pin_writes_; }
 
-    const bool pin_reads_;
-    const bool pin_writes_;
+    const bool pins_on_take_;
     std::mutex mutex_;
     std::unordered_map<uint64_t, std::shared_ptr<Batch>> by_id_;
     std::unordered_map<uint64_t, std::shared_ptr<Batch>> by_op_;

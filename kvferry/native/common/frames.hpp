@@ -1,7 +1,6 @@
 // The wire format after the handshake. The initiator sends commands and the target sends replies, all little-endian.
 //
-// TCP: a WRITE is a Command, `count` RemoteExtents and `nbytes` of payload, and its reply is an ACK. A READ is a
-// Command and `count` RemoteExtents. Its reply is DATA with the payload, or a DATA without one and with an error status.
+// TCP: a WRITE is a Command, `count` RemoteExtents and `nbytes` of payload, and its reply is an ACK.
 //
 // Every byte on a socket is checked (see digest.hpp). A Command or Reply holds its own `check`. A table of extents, a
 // payload and the body of a control message are each followed by their 64-bit digest. A damaged payload fails its batch
@@ -46,8 +45,8 @@ constexpr size_t kMaxExtendedKeys = 2048;
 constexpr uint8_t kContinued = 1;
 constexpr uint8_t kEnding = 2;
 
-enum class Kind : uint8_t { write = 1, read = 2, note = 3, bye = 4, pad = 5, scope = 6, release = 7 };
-enum class ReplyKind : uint8_t { ack = 1, data = 2, scope = 3, closed = 4, landed = 5 };
+enum class Kind : uint8_t { write = 1, note = 3, bye = 4, pad = 5, scope = 6, release = 7 };
+enum class ReplyKind : uint8_t { ack = 1, scope = 3, closed = 4, landed = 5 };
 
 struct Tag {
     uint8_t bytes[16];

@@ -68,11 +68,8 @@ Next Link::step(Waiter& waiter, double until) {
 Status Link::check(const Request& request, const std::vector<Extent>& extents, RegionRef& local) {
     local = RegionRef(context_->regions, request.local_region);
     if (!local) return Status::not_registered;
-    for (const Extent& e : extents) {
-        uint64_t remote = request.read ? e.src : e.dst;
-        if (!local->contains(request.read ? e.dst : e.src, e.length) || (remote | e.length) > UINT64_MAX / 2)
-            return Status::out_of_range;
-    }
+    for (const Extent& e : extents)
+        if (!local->contains(e.src, e.length) || (e.dst | e.length) > UINT64_MAX / 2) return Status::out_of_range;
     return extents.size() > 1 && !request.is_disjoint && Batches::overlap(extents) ? Status::overlap : Status::ok;
 }
 

@@ -23,12 +23,12 @@ void prefault(uint8_t* base, uint64_t size) {
     if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_POPULATE_WRITE);
 }
 
-uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
-    return insert({0, base, size, remote_read});
+uint32_t Regions::add(uint8_t* base, uint64_t size) {
+    return insert({0, base, size});
 }
 
 uint32_t Regions::add_device(uint64_t iova, uint64_t size) {
-    return insert({0, reinterpret_cast<uint8_t*>(iova), size, false, true});
+    return insert({0, reinterpret_cast<uint8_t*>(iova), size, true});
 }
 
 uint32_t Regions::insert(Region region) {
@@ -63,8 +63,8 @@ bool Regions::close(uint32_t id, double seconds, bool& known) {
     return true;
 }
 
-PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint64_t size, bool readable)
-    : source_(source), pid_(pid), address_(address), size_(size), readable_(readable) {
+PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint64_t size)
+    : source_(source), pid_(pid), address_(address), size_(size) {
     if (source_ == Source::process) return;
     fd_ = Fd::copy_of(fd);
     if (source_ == Source::mapped) mapping_ = std::make_unique<PeerMapping>(fd_.get(), size_);

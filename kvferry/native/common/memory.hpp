@@ -21,7 +21,6 @@ struct Region {
     uint32_t id;
     uint8_t* base;
     uint64_t size;
-    bool remote_read;
     bool on_device = false;  // The CPU cannot access it.
     bool closed = false;
     int num_refs = 0;
@@ -35,7 +34,7 @@ void prefault(uint8_t* base, uint64_t size);
 // The registry of local regions. IDs are never reused.
 class Regions {
 public:
-    uint32_t add(uint8_t* base, uint64_t size, bool remote_read);
+    uint32_t add(uint8_t* base, uint64_t size);
     uint32_t add_device(uint64_t iova, uint64_t size);
 
     // Takes a reference that keeps the region registered. Returns null if the region is unknown or closed.
@@ -89,12 +88,11 @@ public:
     enum class Source { mapped = 0, file = 1, process = 2 };
 
     // The caller keeps ownership of `fd`. Throws std::invalid_argument or std::system_error if it cannot be mapped.
-    PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint64_t size, bool readable);
+    PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint64_t size);
     ~PeerMemory();
     PeerMemory(const PeerMemory&) = delete;
 
     uint64_t size() const { return size_; }
-    bool readable() const { return readable_; }
     bool contains(uint64_t offset, uint64_t length) const { return offset <= size_ && length <= size_ - offset; }
 
     // Copies extents, already bounds-checked by the caller, to `dst`. Returns source_lost if the peer's memory is gone.
@@ -110,7 +108,6 @@ private:
     pid_t pid_;
     uint64_t address_;
     uint64_t size_;
-    bool readable_;
     std::unique_ptr<PeerMapping> mapping_;
 };
 

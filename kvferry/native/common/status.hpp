@@ -16,12 +16,11 @@ enum class Status : uint8_t {
     deadline = 8,
     peer_lost = 9,
     malformed = 10,
-    not_readable = 11,
-    source_lost = 12,
-    damaged = 13,
+    source_lost = 11,
+    damaged = 12,
 };
 
-constexpr uint8_t kNumStatuses = 14;
+constexpr uint8_t kNumStatuses = 13;
 // Returns whether a peer may send this value as a status.
 constexpr bool is_status(uint8_t number) { return number < kNumStatuses && number != static_cast<uint8_t>(Status::busy); }
 

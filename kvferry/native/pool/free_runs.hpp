@@ -1,4 +1,4 @@
-// The best-fit allocator of empty blocks. It chooses the same blocks as kvstore/pool/free_runs.py.
+// The best-fit allocator of empty blocks.
 #pragma once
 
 #include <cstring>

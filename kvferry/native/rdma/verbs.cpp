@@ -44,7 +44,6 @@ const VerbsLibrary& library(const ibv_qp* qp) {
 }  // namespace
 
 bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_t count) {
-    ibv_wr_opcode opcode = route.read ? IBV_WR_RDMA_READ : IBV_WR_RDMA_WRITE;
     uint64_t next_address = 0;  // The remote address just past the previous request.
     uint32_t key = 0;
     size_ = used_ = 0;
@@ -52,8 +51,8 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
     // The pages of a slice lie in a layer or two, and therefore in few of the ranges.
     uint64_t low = UINT64_MAX, high = 0;
     for (const Extent* e = extents; e != extents + count; ++e) {
-        low = std::min(low, route.read ? e->src : e->dst);
-        high = std::max(high, route.read ? e->src : e->dst);
+        low = std::min(low, e->dst);
+        high = std::max(high, e->dst);
     }
     const RemoteRange* first = find_range(route.ranges.data(), route.ranges.size(), low);
     const RemoteRange* end = find_range(first, static_cast<size_t>(&route.ranges.back() - first) + 1, high) + 1;
@@ -64,7 +63,7 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
     uint32_t num_sges = to.max_sges;  // of the previous request
     RemoteRange piece = to.local.front();  // Consecutive pages are usually in the same one.
     for (const Extent* e = extents; e != extents + count; ++e, ++element) {
-        uint64_t remote = to.read ? e->src : e->dst, local = to.read ? e->dst : e->src, length = e->length;
+        uint64_t remote = e->dst, local = e->src, length = e->length;
         const RemoteRange range = *find_range(first, static_cast<size_t>(end - first), remote);
         uint64_t within = remote - range.offset, address = range.address + within;
         if (remote < range.offset || within > range.length || length > range.length - within) return false;
@@ -81,7 +80,7 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
             request->next = request + 1;
             request->sg_list = element;
             request->num_sge = static_cast<int>(num_sges = 1);
-            request->opcode = opcode;
+            request->opcode = IBV_WR_RDMA_WRITE;
             request->send_flags = 0;
             request->wr.rdma.remote_addr = address;
             request->wr.rdma.rkey = key = range.key;

@@ -16,7 +16,7 @@ struct RemoteRange {
     uint64_t length;
     uint64_t address;
     uint32_t key;
-    uint32_t readable;
+    uint32_t zero;
 
     bool contains(uint64_t start, uint64_t nbytes) const {
         uint64_t within = start - offset;
@@ -124,7 +124,6 @@ private:
 
 // Addressing for a slice: the local region's base address and lkeys, and the peer's ranges in ascending order.
 struct Route {
-    bool read;
     uint64_t base;
     const LocalKeys& local;
     const std::vector<RemoteRange>& ranges;

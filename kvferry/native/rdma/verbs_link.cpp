@@ -42,9 +42,9 @@ inline uint32_t requests_for(const Job& job) { return job.slice_info().count + 1
 
 // Maps a failed completion to the slice's status. Returns ok if the rail or peer is at fault and the slice can be
 // retried.
-Status classify_error(ibv_wc_status reason, bool read) {
+Status classify_error(ibv_wc_status reason) {
     switch (reason) {
-        case IBV_WC_REM_ACCESS_ERR: return read ? Status::not_registered : Status::stale_window;
+        case IBV_WC_REM_ACCESS_ERR: return Status::stale_window;
         case IBV_WC_LOC_PROT_ERR: return Status::not_registered;
         default: return Status::ok;
     }
@@ -52,7 +52,7 @@ Status classify_error(ibv_wc_status reason, bool read) {
 
 }  // namespace
 
-uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox, std::vector<RemoteRange> remote) {
+uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox) {
     std::lock_guard lock(mutex_);
     if (ended_) throw std::invalid_argument("the link has ended");
     auto rail = std::make_shared<Rail>(next_rail_++, std::move(sock), qp);
@@ -60,7 +60,6 @@ uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mai
         throw std::invalid_argument("the queue pair's max_send_wr or max_inline_data is too small");
     rail->local = std::move(local);
     rail->mailbox = mailbox;
-    rail->remote = std::move(remote);
     rails_.push_back(rail);
     submit_slices();
     notify();  // The poller must now watch this rail.
@@ -213,13 +212,6 @@ void VerbsLink::dispatch(Rail& rail, Job job) {
     const Request& request = job.batch->request;
     if (job.batch->aborted || rail.failing) return requeue(rail, job);
     if (request.local_region >= rail.local.size()) return finish(rail, job, Status::not_registered);
-    if (request.read) {
-        if (request.remote_region >= rail.remote.size() || !rail.remote[request.remote_region].length)
-            return finish(rail, job, Status::not_registered);
-        const RemoteRange& region = rail.remote[request.remote_region];
-        if (!region.readable) return finish(rail, job, Status::not_readable);
-        return post(rail, job, {region});
-    }
     ScopeId id{request.window, request.epoch};
     if (rail.scopes.size() >= kMaxScopes && !rail.scopes.count(id)) {
         fail(rail);
@@ -244,28 +236,22 @@ void VerbsLink::dispatch(Rail& rail, Job job) {
 
 void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>& ranges) {
     const Batch& batch = *job.batch;
-    bool read = batch.request.read;
     uint64_t id = rail.next_id;
     auto pieces = rail.local[batch.request.local_region]->get();
-    Route route{read, reinterpret_cast<uint64_t>(batch.local->base), pieces->keys, ranges, rail.queue.max_sges()};
+    Route route{reinterpret_cast<uint64_t>(batch.local->base), pieces->keys, ranges, rail.queue.max_sges()};
     if (!chain_.fill(route, make_wr_id(id, false), job.extents(), job.slice_info().count))
-        return finish(rail, job, read ? Status::out_of_range : Status::outside_window);
+        return finish(rail, job, Status::outside_window);
     Command command = job.command();
-    if (read) {
-        chain_.last().wr_id = make_wr_id(id, true);
-        chain_.last().send_flags = IBV_SEND_SIGNALED;
-    } else {
-        uint32_t slot = static_cast<uint32_t>(rail.commands++ % rail.mailbox.slots);
-        ibv_send_wr& last = chain_.add(IBV_WR_RDMA_WRITE_WITH_IMM, make_wr_id(id, true));
-        last.wr.rdma.remote_addr = rail.mailbox.address + slot * uint64_t{kSlotBytes};
-        last.wr.rdma.rkey = rail.mailbox.key;
-        last.imm_data = htobe32(slot);
-        command.flags = job.slice + rails_.size() >= command.slices ? kEnding : kContinued;
-        // The target must also wake before its mailbox is full.
-        bool is_solicited = command.flags == kEnding || slot % ((rail.mailbox.slots + 1) / 2) == 0;
-        last.send_flags = IBV_SEND_SIGNALED | IBV_SEND_INLINE | (is_solicited ? IBV_SEND_SOLICITED : 0);
-        chain_.attach(reinterpret_cast<uint64_t>(&command), sizeof command, 0);
-    }
+    uint32_t slot = static_cast<uint32_t>(rail.commands++ % rail.mailbox.slots);
+    ibv_send_wr& last = chain_.add(IBV_WR_RDMA_WRITE_WITH_IMM, make_wr_id(id, true));
+    last.wr.rdma.remote_addr = rail.mailbox.address + slot * uint64_t{kSlotBytes};
+    last.wr.rdma.rkey = rail.mailbox.key;
+    last.imm_data = htobe32(slot);
+    command.flags = job.slice + rails_.size() >= command.slices ? kEnding : kContinued;
+    // The target must also wake before its mailbox is full.
+    bool is_solicited = command.flags == kEnding || slot % ((rail.mailbox.slots + 1) / 2) == 0;
+    last.send_flags = IBV_SEND_SIGNALED | IBV_SEND_INLINE | (is_solicited ? IBV_SEND_SOLICITED : 0);
+    chain_.attach(reinterpret_cast<uint64_t>(&command), sizeof command, 0);
     ++rail.next_id;
     if (rail.posted.empty()) rail.busy_since = rail.measured_at = now(), rail.moved = 0;
     rail.posted.push_back({job, id, std::move(pieces)});
@@ -514,8 +500,7 @@ void VerbsLink::retire(size_t index) {
     auto rail = std::move(rails_[index]);
     rails_.erase(rails_.begin() + static_cast<ptrdiff_t>(index));
     for (auto posted = rail->posted.rbegin(); posted != rail->posted.rend(); ++posted) {
-        Status status =
-            posted->id == rail->failed_id ? classify_error(rail->reason, posted->job.batch->request.read) : Status::ok;
+        Status status = posted->id == rail->failed_id ? classify_error(rail->reason) : Status::ok;
         if (status == Status::ok) requeue(*rail, posted->job);
         else finish(*rail, posted->job, status);
     }

@@ -27,8 +27,8 @@ public:
         uint32_t slots;
     };
     // Adds a rail and returns its ID. `sock` is the handshake socket, `local` holds the lkeys of the local regions and
-    // `remote` describes the target's regions. The queue pair must stay open until take_retired() reports the rail.
-    uint32_t add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox, std::vector<RemoteRange> remote);
+    // The queue pair must stay open until take_retired() reports the rail.
+    uint32_t add_rail(Fd sock, ibv_qp* qp, PieceTables local, Mailbox mailbox);
     // Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
     void set_limits(uint64_t max_bytes, uint32_t max_chain);
     // Stops assigning slices to a rail, and retires it once those in flight have completed.
@@ -68,7 +68,7 @@ private:
     struct Posted {
         Job job;
         uint64_t id;
-        std::shared_ptr<const Pieces> pieces;  // Keeps the MRs that the slice reads or writes registered.
+        std::shared_ptr<const Pieces> pieces;  // Keeps the MRs that the slice reads registered.
         double abort_deadline = INFINITY;  // If the batch was aborted: when the NIC must be done with this slice.
     };
     struct Rail {
@@ -81,7 +81,6 @@ private:
         VerbsQueue queue;
         PieceTables local;
         Mailbox mailbox{};
-        std::vector<RemoteRange> remote;  // The target's regions.
         std::map<ScopeId, Scope> scopes;
         std::deque<Posted> posted;  // Oldest first.
         uint64_t next_id = 1;
@@ -132,7 +131,7 @@ private:
     bool progress();
     void abort_batch(uint64_t batch, Status status);
 
-    Batches batches_{true, true};
+    Batches batches_{true};
     std::mutex mutex_;  // Guards the rails.
     std::vector<std::shared_ptr<Rail>> rails_;
     std::vector<RetiredRail> retired_;

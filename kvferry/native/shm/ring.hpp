@@ -40,11 +40,8 @@ struct RingHeader {
     alignas(64) std::atomic<uint32_t> cq_waiting;
     alignas(64) std::atomic<uint32_t> abandoned;
     alignas(64) std::atomic<uint64_t> cancelled[kOpSlots];
-    // A bit mask of the regions that the target has closed, and the number of reads that the initiator has in progress.
-    alignas(64) std::atomic<uint64_t> closed_regions;
-    std::atomic<uint32_t> readers;
     // Set by the initiator: the cq position at which to wake it.
-    std::atomic<uint64_t> cq_wake_at;
+    alignas(64) std::atomic<uint64_t> cq_wake_at;
     // The CPU on which the initiator is spinning, or 0 while it sleeps. The target's dedicated thread migrates away
     // from it.
     std::atomic<uint32_t> initiator_cpu;
@@ -57,8 +54,7 @@ static_assert(sizeof(RingHeader) <= kRingHeaderBytes);
 static_assert(offsetof(RingHeader, sq_head) == 64 && offsetof(RingHeader, sq_waiting) == 192 &&
               offsetof(RingHeader, cq_tail) == 320);
 static_assert(offsetof(RingHeader, abandoned) == 448 && offsetof(RingHeader, cancelled) == 512);
-static_assert(offsetof(RingHeader, closed_regions) == 2560 && offsetof(RingHeader, readers) == 2568 &&
-              offsetof(RingHeader, cq_wake_at) == 2576);
+static_assert(offsetof(RingHeader, cq_wake_at) == 2560);
 static_assert(offsetof(RingHeader, target_liveness) == 2624);
 static_assert(std::atomic<uint64_t>::is_always_lock_free);
 

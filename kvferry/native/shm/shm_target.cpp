@@ -72,12 +72,6 @@ void ShmTarget::wait_done() {
     tasks_changed_.wait(lock, [&] { return done_.load(); });
 }
 
-void ShmTarget::forbid_reads(uint32_t region) {
-    if (region < 64) ring_.head().closed_regions.fetch_or(uint64_t{1} << region, std::memory_order_seq_cst);
-}
-
-bool ShmTarget::has_active_reads() const { return !done_ && ring_.head().readers.load(std::memory_order_seq_cst) != 0; }
-
 Next ShmTarget::wait_for_work(Waiter& waiter) {
     RingHeader& head = ring_.head();
     if (waiter.may_spin()) {

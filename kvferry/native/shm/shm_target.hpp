@@ -18,9 +18,6 @@ public:
     void start();
     // Asks the task to end, without waiting for it.
     void stop();
-    // Stops the initiator from starting reads of `region`. Poll has_active_reads() to wait for those in progress.
-    void forbid_reads(uint32_t region);
-    bool has_active_reads() const;
     bool done() const { return done_.load(); }
     void wait_done();
 

@@ -124,7 +124,7 @@ void IncomingBody::end() { add(&digest_, sizeof digest_); }
 
 void IncomingBody::skip(uint64_t nbytes) {
     num_left_ = nbytes + sizeof digest_;
-    divert();
+    is_diverted_ = true;
 }
 
 // Records that the next `nbytes` have arrived, and hashes those of the body.

@@ -51,8 +51,6 @@ public:
     void end();
     // Starts a body of `nbytes` that is neither stored nor checked.
     void skip(uint64_t nbytes);
-    // Stops accessing the buffers. The rest of the body is received and discarded.
-    void divert() { is_diverted_ = true; }
 
     // Takes bytes that were read ahead, and returns how many of them belong to this body.
     size_t take(const uint8_t* data, size_t nbytes);

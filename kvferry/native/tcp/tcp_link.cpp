@@ -269,8 +269,7 @@ bool TcpLink::has_more(const Stream& s) {
 
 // Returns whether the stream awaits no reply, or only the ACK of the link's last write. The caller holds its mutex.
 bool TcpLink::can_leave_to_poller(const Stream& s) const {
-    if (s.in_payload) return false;
-    return s.unacked.empty() || (s.unacked.size() == 1 && !s.unacked.front().batch->request.read && !batches_.has_slices());
+    return s.unacked.empty() || (s.unacked.size() == 1 && !batches_.has_slices());
 }
 
 // Sends and receives once. Returns `moved` to be called again, `blocked` if `waiter` waits for the peer, and `idle` if no
@@ -286,7 +285,6 @@ TcpLink::Step TcpLink::drive(Stream& s, Waiter& waiter) {
         sent = send(s);
         finished = (sent == Step::idle || sent == Step::moved) && got == Step::idle && can_leave_to_poller(s);
         if (finished) {  // Deactivate under the lock, or a frame that another thread just began would be stranded.
-            set_low_watermark(s.sock.get(), s.low_watermark, 1);
             s.awaits_ack = !s.unacked.empty();
             s.active.store(false, std::memory_order_seq_cst);
         }
@@ -314,7 +312,7 @@ TcpLink::Step TcpLink::await_peer(Stream& s, Waiter& waiter, bool is_full) {
         std::lock_guard lock(s.mutex);
         if (may_take_slice(s) && batches_.has_slices()) waiter.wake_at(now() + kRetrySeconds);
         // The reply to a large send takes longer than a wake-up. Spinning for it would add 10% CPU time to a 400 KiB batch.
-        expects_soon = s.in_payload || s.unacked_bytes <= kMaxSpinBytes;
+        expects_soon = s.unacked_bytes <= kMaxSpinBytes;
     }
     Step step = Step::idle;
     auto progresses = [&] {
@@ -327,7 +325,6 @@ TcpLink::Step TcpLink::await_peer(Stream& s, Waiter& waiter, bool is_full) {
         if (s.spinner.spin(progresses, kPollsPerYield)) return step == Step::idle ? Step::moved : step;
         s.has_spun = true;
     }
-    set_low_watermark(s.sock.get(), s.low_watermark, is_full ? 1 : payload_left(s));
     waiter.watch(s.sock.get(), static_cast<short>(POLLIN | (is_full ? POLLOUT : 0)));
     return Step::blocked;
 }

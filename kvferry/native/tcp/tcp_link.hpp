@@ -89,11 +89,7 @@ private:
         // Receive state, guarded by `drive`.
         uint8_t buffer[4096];
         size_t from = 0, to = 0;
-        bool in_payload = false;
         Reply reply{};
-        std::shared_ptr<Batch> batch;
-        IncomingBody payload;
-        int low_watermark = 1;
     };
     enum class Step { moved, idle, blocked, broken, malformed };
 
@@ -109,7 +105,6 @@ private:
     Step drive(Stream& stream, Waiter& waiter);
     Step await_peer(Stream& stream, Waiter& waiter, bool is_full);
     void wake_task(Stream& stream) { context_->tasks.wake(stream.task); }
-    static uint64_t payload_left(const Stream& stream);
     void remove_stream(const std::shared_ptr<Stream>& stream);
     void stop_streams();
     void fail_all();
@@ -122,9 +117,7 @@ private:
     bool next_frame(Stream& stream);
     void build_frame(Stream& stream, const Job& job);
     Step receive(Stream& stream);
-    Step receive_payload(Stream& stream);
-    bool begin_reply(Stream& stream);
-    bool finish_reply(Stream& stream, Status status);
+    bool handle_reply(Stream& stream);
     void requeue_all(Stream& stream);
     void abort_batch(uint64_t batch, Status status);
     void activate_for(size_t slices);
@@ -135,7 +128,7 @@ private:
     uint64_t choose_slice_bytes(const std::vector<Extent>& extents) const;
 
     std::atomic<uint64_t> max_unacked_;
-    Batches batches_{false, true};
+    Batches batches_{true};
     CpuBalancer balancer_;  // Spreads the streams over the CPUs.
     std::mutex streams_mutex_;
     std::vector<std::shared_ptr<Stream>> streams_;

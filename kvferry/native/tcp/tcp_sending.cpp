@@ -31,18 +31,16 @@ bool TcpLink::next_frame(Stream& s) {
 void TcpLink::build_frame(Stream& s, const Job& job) {
     const Batch& batch = *job.batch;
     const Slice& slice = job.slice_info();
-    bool read = batch.request.read;
     s.command = seal(job.command());
     const Extent* extents = job.extents();
     s.remote.resize(slice.count);
-    for (uint32_t i = 0; i < slice.count; ++i) s.remote[i] = {read ? extents[i].src : extents[i].dst, extents[i].length};
+    for (uint32_t i = 0; i < slice.count; ++i) s.remote[i] = {extents[i].dst, extents[i].length};
     size_t table_bytes = slice.count * sizeof(RemoteExtent);
     s.remote_digest = compute_digest(s.remote.data(), table_bytes);
     s.frame.clear();
     s.frame.add_header(&s.command, sizeof s.command);
     s.frame.add_header(s.remote.data(), table_bytes);
     s.frame.add_header(&s.remote_digest, sizeof s.remote_digest);
-    if (read) return;
     for (uint32_t i = 0; i < slice.count; ++i) s.frame.add_to_body(batch.local->base + extents[i].src, extents[i].length);
     s.frame.end_body();
 }
@@ -57,8 +55,7 @@ TcpLink::Step TcpLink::send(Stream& s) {
             s.started = false;
             if (s.unacked.empty()) s.busy_since = now();
         }
-        bool write = s.is_slice && !s.job.batch->request.read;
-        if (write && s.job.batch->aborted) {
+        if (s.is_slice && s.job.batch->aborted) {
             if (s.started) return Step::broken;  // The rest of the payload may have changed, so drop the stream.
             batches_.requeue(s.job, true, now());
             s.sending = false;
@@ -77,7 +74,7 @@ TcpLink::Step TcpLink::send(Stream& s) {
         s.unacked_bytes += s.job.slice_info().nbytes;
         auto batch = s.job.batch;
         s.unacked.push_back(std::move(s.job));
-        if (write) batches_.unpin(batch, now());
+        batches_.unpin(batch, now());
         s.job = {};
         if (batches_.has_completions()) notify();
     }
@@ -86,15 +83,13 @@ TcpLink::Step TcpLink::send(Stream& s) {
 // Requeues the stream's current frame and unacknowledged slices for the other streams to retransmit.
 void TcpLink::requeue_all(Stream& s) {
     double time = now();
-    if (s.sending && s.is_slice) batches_.requeue(s.job, !s.job.batch->request.read, time);
+    if (s.sending && s.is_slice) batches_.requeue(s.job, true, time);
     else if (s.sending) {
         std::lock_guard lock(notes_mutex_);
         notes_.push_front(std::move(s.note));
     }
     s.sending = false;
     s.job = {};
-    if (s.batch) batches_.unpin(s.batch, time);
-    s.batch.reset();
     for (auto it = s.unacked.rbegin(); it != s.unacked.rend(); ++it) batches_.requeue(*it, false, time);
     s.unacked.clear();
 }

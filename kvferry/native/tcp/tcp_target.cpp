@@ -41,9 +41,9 @@ struct TcpTarget::TcpStream final : Stream {
         body.add(data, nbytes);
         body.end();
     }
-    void begin_reply(ReplyKind kind, Status result, uint64_t nbytes) {
+    void begin_reply(Status result) {
         phase = Phase::reply;
-        reply = seal(Reply{kMagic, kind, static_cast<uint8_t>(result), 0, command.op, command.slice, 0, nbytes});
+        reply = seal(Reply{kMagic, ReplyKind::ack, static_cast<uint8_t>(result), 0, command.op, command.slice, 0, command.nbytes});
         out.clear();
         out.add_header(&reply, sizeof reply);
         deadline = INFINITY;
@@ -70,7 +70,6 @@ struct TcpTarget::TcpStream final : Stream {
     bool is_duplicate = false;
     TargetLink::Finished finished{};
     Reply reply{};
-    RegionRef source;  // Of a read.
 };
 
 bool TcpTarget::add(Fd sock) { return start(std::make_shared<TcpStream>(std::move(sock), link->context->events, balancer_)) != 0; }
@@ -98,7 +97,6 @@ Next TcpTarget::serve(Stream& stream, Waiter& waiter) {
     if (io == Io::blocked) return wait(s, waiter);
     if (io == Io::done && !link->ended()) return Next::again;
     end_write(s);
-    s.source.reset();
     s.worker.mark_idle();
     return Next::done;
 }
@@ -165,7 +163,7 @@ TcpTarget::Io TcpTarget::read_note(TcpStream& s) {
 TcpTarget::Io TcpTarget::read_extents(TcpStream& s) {
     if (Io io = s.check(s.in.fill(s.body)); io != Io::done) return io;
     if (!s.body.is_intact()) return drop_damaged(s, "a table of extents");
-    bool is_valid = s.command.kind == Kind::write || s.command.kind == Kind::read;
+    bool is_valid = s.command.kind == Kind::write;
     uint64_t total = 0;
     for (const auto& e : s.remote) {
         is_valid = is_valid && e.length <= kMaxSliceBytes;
@@ -174,8 +172,7 @@ TcpTarget::Io TcpTarget::read_extents(TcpStream& s) {
     if (!is_valid || total != s.command.nbytes)
         return s.fail(Status::malformed, "the initiator sent a frame with an invalid type or extent lengths");
     if (s.is_large()) s.worker.mark_busy();
-    if (s.command.kind == Kind::read) begin_read(s);
-    else s.phase = Phase::claim;
+    s.phase = Phase::claim;
     return Io::done;
 }
 
@@ -213,7 +210,7 @@ TcpTarget::Io TcpTarget::read_payload(TcpStream& s) {
     if (!s.is_duplicate) s.finished = link->finish(s.command, status);
     if (s.finished.arrived) link->record_arrival(s.command, s.finished.nbytes);
     end_write(s);
-    s.begin_reply(ReplyKind::ack, status, s.command.nbytes);
+    s.begin_reply(status);
     return Io::done;
 }
 
@@ -221,20 +218,6 @@ void TcpTarget::end_write(TcpStream& s) {
     if (s.admission.window) link->context->windows.end_write(s.admission.window);
     s.admission = {};
     release_claim(s);
-}
-
-// Prepares the reply to a READ: the payload, or an error status.
-void TcpTarget::begin_read(TcpStream& s) {
-    s.notifier.flush();  // Sending the payload may take long.
-    RegionRef region(link->context->regions, s.command.region);
-    Status status = !region ? Status::not_registered : !region->remote_read ? Status::not_readable : Status::ok;
-    for (const auto& e : s.remote)
-        if (status == Status::ok && !region->contains(e.offset, e.length)) status = Status::out_of_range;
-    s.begin_reply(ReplyKind::data, status, status == Status::ok ? s.command.nbytes : 0);
-    if (status != Status::ok) return link->context->refused.add(status);
-    for (const auto& e : s.remote) s.out.add_to_body(region->base + e.offset, e.length);
-    s.out.end_body();
-    s.source = std::move(region);
 }
 
 TcpTarget::Io TcpTarget::send_reply(TcpStream& s) {
@@ -246,7 +229,6 @@ TcpTarget::Io TcpTarget::send_reply(TcpStream& s) {
     }
     if (std::exchange(s.finished.arrived, false)) s.notifier.arrived(s.finished.nbytes);  // The initiator came first.
     if (io != Io::done) return io;
-    s.source.reset();
     s.phase = Phase::command;
     return Io::done;
 }

@@ -26,7 +26,6 @@ private:
     Io read_payload(TcpStream& stream);
     Io send_reply(TcpStream& stream);
     Io drop_damaged(TcpStream& stream, const char* what);
-    void begin_read(TcpStream& stream);
     void end_write(TcpStream& stream);
 
     CpuBalancer balancer_;  // Spreads the streams over the CPUs.

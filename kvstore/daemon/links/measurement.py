@@ -93,7 +93,7 @@ class Scratch:
             # The probe buffer uses normal pages. The host's huge pages are sized for the pools, which may still have to grow.
             arena = stack.enter_context(contextlib.closing(create_arena(SCRATCH_BYTES, None, huge_pages=False)))
             self.regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
-            self._region = self.regions.register(arena.array, arena.fd, readable=False)
+            self._region = self.regions.register(arena.array, arena.fd)
             self.receiver = Receiver(address, _FINGERPRINT, _LAYOUT, self.regions, _IgnoringGate(), unix, None, refusals)
             stack.callback(self.receiver.close)
             self.close = stack.pop_all().close

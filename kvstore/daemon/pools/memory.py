@@ -376,6 +376,6 @@ def _register(ports: Sequence[RdmaPort], arena: Arena) -> Regions:
     with contextlib.ExitStack() as stack:
         regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
         # Peers get no read access, because all transfers are writes.
-        regions.register(arena.array, arena.fd, readable=False, is_sparse=arena.is_sparse)
+        regions.register(arena.array, arena.fd, is_sparse=arena.is_sparse)
         stack.pop_all()
     return regions

@@ -33,7 +33,7 @@ def test_json_output_has_rows_and_ratios() -> None:
     rows, ratios = rows_of("--sizes=4KiB,64KiB", "--total=2MiB", "--rounds=2", "--limit")
     contenders = {("kvferry", "shm"), ("kvferry", "tcp"), ("limit", "shm"), ("limit", "tcp")}
     contenders |= {("limit-2-threads", "shm"), ("limit-memcpy", "shm")}
-    expected = {(impl, path, op, size) for impl, path in contenders for op in ("read", "write") for size in (4096, 65536)}
+    expected = {(impl, path, "write", size) for impl, path in contenders for size in (4096, 65536)}
     assert {(row["impl"], row["path"], row["op"], row["size"]) for row in rows} == expected
     for row in rows:
         assert row["error"] is None
@@ -49,12 +49,9 @@ def test_json_output_has_rows_and_ratios() -> None:
     }
     by_key = {(row["impl"], row["path"], row["op"], row["size"]): row for row in rows}
     for ratio in ratios:
-        sides = [
-            by_key["kvferry", ratio["path"], op, ratio["size"]]["gbps"]
-            / by_key[ratio["against"], ratio["path"], op, ratio["size"]]["gbps"]
-            for op in ("read", "write")
-        ]
-        assert ratio["gbps"] == pytest.approx(min(sides))
+        ours = by_key["kvferry", ratio["path"], "write", ratio["size"]]
+        theirs = by_key[ratio["against"], ratio["path"], "write", ratio["size"]]
+        assert ratio["gbps"] == pytest.approx(ours["gbps"] / theirs["gbps"])
 
 
 @pytest.mark.slow
@@ -64,10 +61,8 @@ def test_transfer_benchmark_measures_each_requested_access_pattern_over_shm_and_
     )
     assert {row["error"] for row in rows} == {None}
     by_pattern = {pattern: [row for row in rows if row["pattern"] == pattern] for pattern in ("contiguous", "many", "layers")}
-    assert {(row["path"], row["op"]) for row in by_pattern["contiguous"]} == {
-        (p, o) for p in ("shm", "tcp") for o in ("read", "write")
-    }
-    assert len(by_pattern["many"]) == 4
+    assert {(row["path"], row["op"]) for row in by_pattern["contiguous"]} == {("shm", "write"), ("tcp", "write")}
+    assert len(by_pattern["many"]) == 2
     assert all(row["finish_spread"] >= 1 and row["single_gbps"] > 0 for row in by_pattern["many"])
     assert {row["path"] for row in by_pattern["layers"]} == {"shm", "tcp"}
     assert all(row["tail_ms"] > 0 and row["whole_ms"] > 0 for row in by_pattern["layers"])

@@ -21,7 +21,7 @@ from kvferry.bench.transfer.memory import Regions, WrongBytesError
 from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.results import Row, Sample, SampleSet, ratios, recommend_streams, summarize_samples
 from kvferry.bench.transfer.runner import Contender, Runner
-from kvferry.bench.transfer.workload import Op, Task, Warmup, Workload, region_bytes
+from kvferry.bench.transfer.workload import Task, Warmup, Workload, region_bytes
 from kvferry.types import Path
 from tests.system.e2e.cluster_process import wait_until
 
@@ -35,8 +35,8 @@ def regions() -> Regions:
     return Regions(REGION)
 
 
-def work(op: Op = Op.WRITE, *, pages: int = 32, batches: int = 1, pattern: BenchPattern = BenchPattern.SCATTERED) -> Workload:
-    return Workload(op, pattern, SIZE, pages * SIZE, REGION, 3, batches)
+def work(*, pages: int = 32, batches: int = 1, pattern: BenchPattern = BenchPattern.SCATTERED) -> Workload:
+    return Workload(pattern, SIZE, pages * SIZE, REGION, 3, batches)
 
 
 def carry_out(regions: Regions, task: Workload) -> None:
@@ -45,31 +45,26 @@ def carry_out(regions: Regions, task: Workload) -> None:
         for local, remote, length in zip(batch.local.tolist(), batch.remote.tolist(), batch.lengths.tolist(), strict=True):
             mine = regions.initiator.array[local : local + length]
             theirs = regions.target.array[remote : remote + length]
-            if task.op is Op.READ:
-                mine[:] = theirs
-            else:
-                theirs[:] = mine
+            theirs[:] = mine
 
 
 @given(
-    op=st.sampled_from(Op),
     pattern=st.sampled_from(PATTERNS),
     pages=st.integers(1, 64),
     batches=st.integers(1, 64),
     seed=st.integers(0, 1000),
 )
 def test_benchmark_workload_deterministically_copies_distinct_pages_from_the_lower_to_the_upper_half_of_memory(
-    op: Op, pattern: BenchPattern, pages: int, batches: int, seed: int
+    pattern: BenchPattern, pages: int, batches: int, seed: int
 ) -> None:
     batches = min(batches, pages)
-    task = Workload(op, pattern, SIZE, pages * SIZE, REGION, seed, batches)
+    task = Workload(pattern, SIZE, pages * SIZE, REGION, seed, batches)
     found = task.pages()
     again = task.pages()
     assert len(found) == batches
     assert all(np.array_equal(a.local, b.local) and np.array_equal(a.remote, b.remote) for a, b in zip(found, again, strict=True))
     assert sum(batch.nbytes for batch in found) == pages * SIZE
-    local, remote = (np.concatenate([getattr(batch, name) for batch in found]) for name in ("local", "remote"))
-    taken, put = (remote, local) if op is Op.READ else (local, remote)
+    taken, put = (np.concatenate([getattr(batch, name) for batch in found]) for name in ("local", "remote"))
     assert len(set(taken.tolist())) == len(set(put.tolist())) == pages
     assert taken.max() + SIZE <= REGION // 2 <= put.min()
     assert put.max() + SIZE <= REGION
@@ -86,28 +81,22 @@ def test_benchmark_buffers_are_whole_pages_and_fit_a_transfer_in_each_half(total
 
 
 def test_warm_up_touches_each_page_of_the_region_once() -> None:
-    for op in Op:
-        batches = Warmup(op, REGION, SIZE).pages()
-        remote = np.concatenate([batch.remote for batch in batches])
-        assert sorted(remote.tolist()) == list(
-            range(0 if op is Op.READ else REGION // 2, REGION if op is Op.WRITE else REGION // 2, SIZE)
-        )
+    remote = np.concatenate([batch.remote for batch in Warmup(REGION, SIZE).pages()])
+    assert sorted(remote.tolist()) == list(range(REGION // 2, REGION, SIZE))
 
 
-@pytest.mark.parametrize("op", Op)
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_validation_passes_an_intact_transfer(regions: Regions, op: Op, pattern: BenchPattern) -> None:
-    task = work(op, batches=4, pattern=pattern)
+def test_validation_passes_an_intact_transfer(regions: Regions, pattern: BenchPattern) -> None:
+    task = work(batches=4, pattern=pattern)
     check = regions.before(task)
     carry_out(regions, task)
     check.verify()
     regions.check_sources()
 
 
-@pytest.mark.parametrize("op", Op)
-def test_transfer_validation_catches_one_wrong_byte(regions: Regions, op: Op) -> None:
-    task = work(op)
-    destination = regions.initiator.array if op is Op.READ else regions.target.array
+def test_transfer_validation_catches_one_wrong_byte(regions: Regions) -> None:
+    task = work()
+    destination = regions.target.array
     _, put = task.sides()
     for page, byte in ((0, 0), (17, 2048), (31, SIZE - 1)):
         check = regions.before(task)
@@ -170,8 +159,8 @@ def test_benchmark_transfers_data_intact_between_two_processes_and_reports_the_t
 ) -> None:
     pair = Pair(plan(regions, tmp_path, path))
     try:
-        for number, op in enumerate(Op):
-            task = work(op, batches=4)
+        for number in range(2):
+            task = work(batches=4)
             check = regions.before(task)
             with pair.turn():
                 taken = pair.measure(Task(number + 1, task, turns=2))
@@ -227,22 +216,20 @@ def _state(pid: int) -> str:
     return FilePath(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
 
 
-def row(impl: str, op: str, gbps: float | None, cpu: float, p50: float) -> Row:
-    return Row(impl, "shm", op, "scattered", SIZE, 1 << 20, gbps, cpu, p50, p50, 5, 1.0, 1.0)
+def row(impl: str, gbps: float | None, cpu: float, p50: float) -> Row:
+    return Row(impl, "shm", "write", "scattered", SIZE, 1 << 20, gbps, cpu, p50, p50, 5, 1.0, 1.0)
 
 
-def test_comparison_with_another_library_reports_the_worse_of_the_read_and_write_ratios() -> None:
+def test_comparison_with_another_library_reports_the_ratios() -> None:
     rows = [
-        row("kvferry", "read", 8.0, 0.1, 5.0),
-        row("kvferry", "write", 6.0, 0.4, 4.0),
-        row("nixl", "read", 1.0, 0.5, 10.0),
-        row("nixl", "write", 2.0, 0.5, 16.0),
-        row("mooncake", "read", None, 0.0, 0.0),
+        row("kvferry", 6.0, 0.4, 4.0),
+        row("nixl", 2.0, 0.5, 16.0),
+        row("mooncake", None, 0.0, 0.0),
     ]
     (found,) = ratios(rows)
     assert (found.against, found.gbps, found.op) == ("nixl", 3.0, "write")
     assert found.cpu == pytest.approx(0.8)
-    assert found.p50 == pytest.approx(0.5)
+    assert found.p50 == pytest.approx(0.25)
 
 
 def test_recommended_stream_count_is_the_lowest_with_nearly_the_best_throughput_for_each_size() -> None:
@@ -251,19 +238,19 @@ def test_recommended_stream_count_is_the_lowest_with_nearly_the_best_throughput_
         65536: {1: (9.6, 9.6), 2: (9.4, 9.4), 4: (10.0, 10.0), 8: (None, None)},
     }
     rows = [
-        replace(row("kvferry", op, gbps, 0.1, 5.0), path="rdma", size=size, streams=streams)
+        replace(row("kvferry", gbps, 0.1, 5.0), path="rdma", size=size, streams=streams)
         for size, by_streams in rates.items()
         for streams, pair in by_streams.items()
-        for op, gbps in zip(("read", "write"), pair, strict=True)
+        for gbps in pair
     ]
-    assert recommend_streams([*rows, row("kvferry", "read", 9.0, 0.1, 5.0)]) == {"rdma": {4096: 2, 65536: 1}}
+    assert recommend_streams([*rows, row("kvferry", 9.0, 0.1, 5.0)]) == {"rdma": {4096: 2, 65536: 1}}
 
 
 def test_result_row_reports_the_medians_of_its_samples() -> None:
     samples = [
         Sample(10**9, seconds, cpu, peak, 1.0) for seconds, cpu, peak in ((1.0, 3.0, 7.0), (0.5, 1.0, 9.0), (0.1, 2.0, 8.0))
     ]
-    found = summarize_samples(row("nixl", "read", None, 0, 0), SampleSet(samples, latencies=[n * 1e-6 for n in range(1, 101)]))
+    found = summarize_samples(row("nixl", None, 0, 0), SampleSet(samples, latencies=[n * 1e-6 for n in range(1, 101)]))
     assert (found.gbps, found.cpu_s_per_gb, found.peak_mib, found.rounds) == (2.0, 2.0, 9.0, 3)
     assert found.p50_us == pytest.approx(51)
     assert found.p99_us == pytest.approx(100)
@@ -277,7 +264,7 @@ def test_a_benchmarked_implementation_that_dies_is_dropped_and_the_others_contin
     def advance() -> None:
         nonlocal steps
         steps += 1
-        if steps == len(conductor.contenders) + 3:  # all are started, and one round has begun
+        if steps == len(conductor.contenders) + 1:  # all are started, and one round has begun
             pair = conductor._pairs[Contender(Impl.KVFERRY, Path.SHM)]
             assert isinstance(pair, Pair)
             os.kill(pair._initiator.pid, signal.SIGKILL)
@@ -288,7 +275,7 @@ def test_a_benchmarked_implementation_that_dies_is_dropped_and_the_others_contin
         conductor.close()
     assert steps == conductor.steps
     rows = list(conductor.rows())
-    assert len(rows) == 4
+    assert len(rows) == 2
     for row in rows:
         if row.path == "shm":
             assert row.rounds < 2

@@ -36,7 +36,7 @@ def target(pki, tmp_path):
 
 def greet(writer, expected):
     fds = [*writer.ring, writer.arena.fd] if writer.path is Path.SHM else []
-    return connect.greet(writer.sock, writer.hello(), fds, expected, SECONDS)[0]
+    return connect.greet(writer.sock, writer.hello(), fds, expected, SECONDS)
 
 
 @on_both_paths

@@ -38,13 +38,13 @@ T consume(Bytes& input) {
     return value;
 }
 
-// An endpoint with one grant and one readable region, and a socket pair whose `peer` end the harness drives.
+// An endpoint with one grant and one region without a grant, and a socket pair whose `peer` end the harness drives.
 struct Node {
     Node() {
         ASAN_POISON_MEMORY_REGION(memory.data(), kRegionBytes);
         ASAN_UNPOISON_MEMORY_REGION(memory.data() + kGrantOffset, kGrantBytes);
-        region = endpoint.add_region(memory.data(), kRegionBytes, false);
-        readable_region = endpoint.add_region(readable.data(), kRegionBytes, true);
+        region = endpoint.add_region(memory.data(), kRegionBytes);
+        closed_region = endpoint.add_region(closed.data(), kRegionBytes);
         REQUIRE(endpoint.open_window(kWindow, kEpoch, region, &kGrantOffset, &kGrantBytes, 1) == Endpoint::OpenResult::ok);
         int ends[2];
         REQUIRE(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0);
@@ -67,15 +67,15 @@ struct Node {
         auto is_set = [](uint8_t byte) { return byte != 0; };
         auto grant = memory.begin() + kGrantOffset;
         REQUIRE(std::none_of(memory.begin(), grant, is_set) && std::none_of(grant + kGrantBytes, memory.end(), is_set));
-        REQUIRE(std::none_of(readable.begin(), readable.end(), is_set));
+        REQUIRE(std::none_of(closed.begin(), closed.end(), is_set));
         return std::any_of(grant, grant + kGrantBytes, is_set);
     }
 
-    Request request(uint64_t id, bool read) const { return {id, read, 0, kWindow, kEpoch, {}, region, 0, INFINITY}; }
+    Request request(uint64_t id) const { return {id, 0, kWindow, kEpoch, {}, region, 0, INFINITY}; }
 
-    std::vector<uint8_t> memory = std::vector<uint8_t>(kRegionBytes), readable = memory;
+    std::vector<uint8_t> memory = std::vector<uint8_t>(kRegionBytes), closed = memory;
     Endpoint endpoint{1};
-    uint32_t region, readable_region;
+    uint32_t region, closed_region;
     Fd own, peer;
 };
 
@@ -108,9 +108,9 @@ bool tcp_replies(Bytes input) {
     Node node;
     auto link = node.endpoint.connect_tcp(1 << 20);
     link->add_stream(std::move(node.own));
-    REQUIRE(link->submit(node.request(1, true), {{0, kGrantOffset, 8}, {64, kGrantOffset + kGrantBytes - 8, 8}}) == Status::ok);
-    REQUIRE(link->submit(node.request(2, false), {{kGrantOffset + 64, 0, 8}}) == Status::ok);
-    char commands[2 * sizeof(Command) + 3 * sizeof(RemoteExtent) + 8 + 3 * sizeof(uint64_t)];
+    REQUIRE(link->submit(node.request(1), {{kGrantOffset, 0, 8}, {kGrantOffset + kGrantBytes - 8, 64, 8}}) == Status::ok);
+    REQUIRE(link->submit(node.request(2), {{kGrantOffset + 64, 0, 8}}) == Status::ok);
+    char commands[2 * sizeof(Command) + 3 * sizeof(RemoteExtent) + 24 + 4 * sizeof(uint64_t)];
     for (size_t left = sizeof commands; left;) left -= std::max<ssize_t>(0, recv(node.peer.get(), commands, left, 0));
     send(node.peer.get(), input.data(), input.size(), MSG_NOSIGNAL);
     shutdown(node.peer.get(), SHUT_WR);
@@ -118,8 +118,8 @@ bool tcp_replies(Bytes input) {
     while (link->streams() && completions.size() < 2) link->poll(1e-4, completions);
     link->end();
     link->poll(0, completions);
-    REQUIRE(completions.size() == 2);
-    return node.finish();
+    REQUIRE(completions.size() == 2 && !node.finish());
+    return completions[0].status == Status::ok;
 }
 
 // The input is the queue's head position, a number of 8-byte words before the wrap-around at which to start, and the entries.
@@ -131,7 +131,7 @@ bool shm_commands(Bytes input) {
     std::vector<uint8_t> source(kRegionBytes, 1);
     PeerMemories memories;
     memories.push_back(std::make_unique<PeerMemory>(PeerMemory::Source::process, -1, getpid(),
-                                                    reinterpret_cast<uint64_t>(source.data()), kRegionBytes, true));
+                                                    reinterpret_cast<uint64_t>(source.data()), kRegionBytes));
     Fd doorbell = make_event();
     for (uint64_t at = 0; at < start; at += kMaxNoteBytes) {  // Empty notes advance the reader to the start position.
         Command note{static_cast<uint32_t>(std::min<uint64_t>(kMaxNoteBytes, start - at)), Kind::note};
@@ -151,8 +151,8 @@ bool shm_replies(Bytes input) {
     Node node;
     Fd fd = make_ring(kQueueBytes, kNumReplies);
     RingMap ring(fd.get());
-    auto link = node.endpoint.connect_shm(std::move(node.own), fd.get(), make_event(), make_event(), {});
-    REQUIRE(link->submit(node.request(1, false), {{kGrantOffset, 0, 8}}) == Status::ok);
+    auto link = node.endpoint.connect_shm(std::move(node.own), fd.get(), make_event(), make_event());
+    REQUIRE(link->submit(node.request(1), {{kGrantOffset, 0, 8}}) == Status::ok);
     ring.head().cq_head = consume<uint64_t>(input);
     ring.head().sq_tail = consume<uint64_t>(input);
     input.copy(reinterpret_cast<char*>(ring.cq()), kNumReplies * sizeof(Reply));
@@ -203,20 +203,20 @@ constexpr bool (*kParsers[])(Bytes) = {tcp_commands, tcp_replies, shm_commands, 
 // Returns one valid input per parser.
 std::vector<std::string> make_seeds() {
     Node node;
-    Command write{kMagic, Kind::write, 0, 0, 1, 0, 1, kWindow, kEpoch, node.region, {}, 1, 0, 8}, read = write, entry = write;
-    read.kind = Kind::read, read.op = 2, read.region = node.readable_region;
+    Command write{kMagic, Kind::write, 0, 0, 1, 0, 1, kWindow, kEpoch, node.region, {}, 1, 0, 8}, refused = write, entry = write;
+    refused.op = 2, refused.region = node.closed_region;
     entry.magic_or_size = sizeof(Command) + sizeof(Extent);
     std::string extent = encode(RemoteExtent{kGrantOffset + kGrantBytes - 8, 8}), payload(8, 'x');
     auto ack = [](uint64_t op) { return encode(Reply{kMagic, ReplyKind::ack, 0, 0, op}); };
     node.finish();
     return {
-        encode(write) + extent + payload + encode(read) + extent + encode(Command{kMagic, Kind::note}),
-        encode(Reply{kMagic, ReplyKind::data, 0, 0, 1, 0, 0, 16}) + payload + payload + ack(2),
+        encode(write) + extent + payload + encode(refused) + extent + payload + encode(Command{kMagic, Kind::note}),
+        ack(1) + ack(2),
         encode(uint64_t{entry.magic_or_size}) + '\x10' + encode(entry) + encode(Extent{0, kGrantOffset, 8}),
         encode(uint64_t{1}) + encode(uint64_t{0}) + ack(1),
         std::string(20, 0),
         std::string(200, 0),
-        '\x06' + encode(write) + extent + payload + encode(read) + extent,
+        '\x06' + encode(write) + extent + payload + encode(refused) + extent + payload,
     };
 }
 

@@ -94,7 +94,7 @@ class Pool:
         if is_direct:
             regions.register_dma_bufs([DmaBuf(arena.fd, 0, LAYOUT.pool_bytes, True)], [(0, LAYOUT.pool_bytes, 0, 0)])
         else:
-            regions.register(arena.bytes, arena.fd, readable=False, is_sparse=is_growing)
+            regions.register(arena.bytes, arena.fd, is_sparse=is_growing)
         self._regions = regions
         self._ranges = set() if is_growing and not is_direct else None
         regions.adapters.steering.gpu = gpu

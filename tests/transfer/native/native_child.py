@@ -22,7 +22,7 @@ from tests.transfer.native.native_rig import EPOCH, NO_TAG, mapped, words
 def run(role: str, path: str, fds: list[int], sizes: list[int]) -> None:
     endpoint: Any = core.Endpoint(0)
     region = endpoint.register(mapped(fds[0], sizes[0]))
-    memories = [(0, fds[1], 0, 0, sizes[1], True)]
+    memories = [(0, fds[1], 0, 0, sizes[1])]
     if role == "target":
         endpoint.open_window(1, EPOCH, region, words(0), words(sizes[0]))
         if path == "shm":
@@ -38,7 +38,7 @@ def run(role: str, path: str, fds: list[int], sizes: list[int]) -> None:
             print(json.dumps(rows), flush=True)
         return
     if path == "shm":
-        peer = endpoint.connect_shm(*fds[2:6], memories)
+        peer = endpoint.connect_shm(*fds[2:6])
     else:
         peer = endpoint.connect_tcp()
         for fd in fds[2:]:

@@ -36,16 +36,14 @@ MAGIC = 0x3142564B
 COMMAND = struct.Struct("<IBBHQIIQII16sIIQ")
 ANSWER = struct.Struct("<IBBHQIIQ")
 WRITE = 1
-READ = 2
 NOTE = 3
 BYE = 4
 PAD = 5
 ACK = 1
-DATA = 2
 
 Bytes = npt.NDArray[np.uint8]
 Words = npt.NDArray[np.uint64]
-Memory = tuple[int, int, int, int, int, bool]
+Memory = tuple[int, int, int, int, int]
 
 
 def words(*numbers: int) -> Words:
@@ -136,7 +134,7 @@ class Side:
 
     @property
     def memories(self) -> list[Memory]:
-        return [(0, self.fd, 0, 0, self.size, True)]
+        return [(0, self.fd, 0, 0, self.size)]
 
     def open(self, window: int, *extents: tuple[int, int], epoch: int = EPOCH) -> None:
         """Open a window over ``extents``, or over the whole region by default."""
@@ -194,7 +192,7 @@ class Pair:
         if self.path == "shm":
             near, far = socket.socketpair()
             self.ring = core.create_ring()
-            self.link = self.initiator.endpoint.connect_shm(near.fileno(), *self.ring, self.target.memories)
+            self.link = self.initiator.endpoint.connect_shm(near.fileno(), *self.ring)
             self.near = [*self.near, near]
             self.far = [far]
         else:
@@ -340,7 +338,7 @@ class RawInitiator:
             self.ring_fd, self.sq_event, self.cq_event = core.create_ring()
             self.ring = mmap.mmap(self.ring_fd, os.fstat(self.ring_fd).st_size)
             self.sq_bytes, self.cq_entries = struct.unpack_from("<II", self.ring, 12)
-            memories = [(0, self.fd, 0, 0, size, True)]
+            memories = [(0, self.fd, 0, 0, size)]
             self.served = target.endpoint.serve_shm(far.fileno(), self.ring_fd, self.sq_event, self.cq_event, memories)
         far.close()
 

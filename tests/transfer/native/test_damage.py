@@ -11,11 +11,9 @@ from kvferry.native.status import EventKind, Status, Verb
 from tests.transfer.native.native_rig import (
     ACK,
     ANSWER,
-    DATA,
     EPOCH,
     MAGIC,
     NOTE,
-    READ,
     WRITE,
     Pair,
     RawInitiator,
@@ -37,11 +35,11 @@ def flip_bit(frame: bytes, position: int) -> bytes:
 
 
 def build_request(kind: int, side: Side) -> bytes:
-    """Return a WRITE or READ up to the end of its extents."""
+    """Return a WRITE up to the end of its extents."""
     return command(kind, op=1, slices=1, window=1, epoch=EPOCH, region=side.region, count=2, nbytes=len(PAYLOAD)) + TABLE
 
 
-@pytest.mark.parametrize("kind", [WRITE, READ, NOTE])
+@pytest.mark.parametrize("kind", [WRITE, NOTE])
 def test_target_closes_the_stream_and_writes_nothing_after_damage_outside_a_payload(side: Side, kind: int) -> None:
     side.open(1)
     frame = command(NOTE, nbytes=len(PAYLOAD)) + with_digest(PAYLOAD) if kind == NOTE else build_request(kind, side)
@@ -74,21 +72,16 @@ def test_damaged_payload_fails_only_its_own_write(side: Side) -> None:
     assert side.endpoint.refused[Status.DAMAGED] == len(payload)
 
 
-@pytest.mark.parametrize("verb", [Verb.READ, Verb.WRITE])
-def test_initiator_accepts_no_damaged_reply(side: Side, verb: Verb) -> None:
-    head = sealed(ANSWER.pack(MAGIC, DATA if verb is Verb.READ else ACK, 0, 0, 1, 0, 0, len(PAYLOAD)))
-    reply = head + with_digest(PAYLOAD) if verb is Verb.READ else head
+def test_initiator_accepts_no_damaged_reply(side: Side) -> None:
+    reply = sealed(ANSWER.pack(MAGIC, ACK, 0, 0, 1, 0, 0, len(PAYLOAD)))
     for position in range(len(reply)):
         pair = Pair("tcp", side, side)
         pair.connect(streams=1, serve=False)
-        assert pair.submit(verb, [0], [0], [len(PAYLOAD)]) is Status.OK
+        assert pair.submit(Verb.WRITE, [0], [0], [len(PAYLOAD)]) is Status.OK
         pair.far[0].recv(1)
         pair.far[0].sendall(flip_bit(reply, position))
-        if position < len(head):
-            until(lambda pair=pair: not pair.polled(0.01).link.streams, "the stream is closed")
-            assert not pair.results, "the batch waits to be sent again"
-        else:
-            assert pair.wait(1) == [Status.DAMAGED]
+        until(lambda pair=pair: not pair.polled(0.01).link.streams, "the stream is closed")
+        assert not pair.results, "the batch waits to be sent again"
         pair.link.end()
         pair.close_fds()
     assert side.endpoint.refused[Status.DAMAGED] == len(reply)

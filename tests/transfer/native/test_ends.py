@@ -53,8 +53,7 @@ libc.pthread_attr_init(options)
 libc.pthread_attr_setstacksize(options, ctypes.c_size_t(1 << 47))
 assert libc.pthread_setattr_default_np(options) == 0
 offsets, lengths = pages_of(size)
-for verb in Verb:
-    assert pair.move(verb, offsets, offsets, lengths) is Status.OK
+assert pair.move(Verb.WRITE, offsets, offsets, lengths) is Status.OK
 np.testing.assert_array_equal(pair.target.memory, pair.initiator.memory)
 pair.close()
 """
@@ -101,19 +100,6 @@ class TestCancel:
         arrived = any(event.kind == EventKind.ARRIVED for event in pair.target.look())
         assert not arrived or (pair.target.memory[: 63 * MIB] == 0xAA).all(), "an arrival of bytes from after the cancel"
         assert arrived or status is Status.CANCELLED
-
-    def test_a_cancelled_read_leaves_the_destination_alone(self, make_pair: MakePair) -> None:
-        pair = make_pair(64 * MIB, max_unacked=1 << 30)
-        pair.target.memory[:] = 0xAA
-        offsets, lengths = pages_of(63 * MIB)
-        assert pair.submit(Verb.READ, offsets, offsets, lengths) is Status.OK
-        pair.link.cancel(1)
-        (status,) = pair.wait(1)
-        pair.initiator.memory[:] = 0x55
-        assert pair.move(Verb.READ, [63 * MIB], [63 * MIB], [MIB]) is Status.OK
-        assert status in (Status.CANCELLED, Status.OK)
-        assert (pair.initiator.memory[: 63 * MIB] == 0x55).all()
-        assert (pair.initiator.memory[63 * MIB :] == 0xAA).all()
 
     def test_cancelling_a_finished_or_unknown_batch_does_nothing(self, pair: Pair) -> None:
         pair.target.open(1)
@@ -224,7 +210,7 @@ def test_write_without_a_deadline_fails_if_the_peer_dies_but_its_socket_stays_op
     pair = Pair("shm", initiator, target)
     try:
         assert child.line() == "ready"
-        pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+        pair.link = initiator.endpoint.connect_shm(near[0], *ring)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         child.stop()
         assert pair.submit(Verb.WRITE, [8], [8], [8], seconds=float("inf")) is Status.OK
@@ -248,7 +234,7 @@ class TestPeersOfTheirOwn:
         pair = Pair(path, initiator, target)
         assert child.line() == "ready"
         if path == "shm":
-            pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+            pair.link = initiator.endpoint.connect_shm(near[0], *ring)
         else:
             pair.link = initiator.endpoint.connect_tcp()
             for fd in near[:2]:
@@ -282,19 +268,6 @@ class TestPeersOfTheirOwn:
         if pair.path == "tcp":
             assert not (pair.target.memory[:first] == 0xBB).any()
 
-    def test_read_from_a_suspended_process_succeeds_over_shared_memory_but_times_out_over_tcp(
-        self, target_child: tuple[Pair, Child]
-    ) -> None:
-        """Shared-memory reads do not need the target to run, whereas TCP reads hit their deadline."""
-        pair, child = target_child
-        fill(pair.target.memory, 5)
-        child.stop()
-        status = pair.move(Verb.READ, [0], [0], [8 * MIB], seconds=PATIENCE if pair.path == "shm" else 2.0)
-        child.signal(signal.SIGCONT)
-        assert status is (Status.OK if pair.path == "shm" else Status.DEADLINE)
-        assert pair.move(Verb.READ, [0], [0], [8 * MIB]) is Status.OK
-        np.testing.assert_array_equal(pair.initiator.memory[: 8 * MIB], pair.target.memory[: 8 * MIB])
-
     def test_target_killed_during_a_batch_ends_the_link(self, target_child: tuple[Pair, Child]) -> None:
         pair, child = target_child
         pair.initiator.memory[:] = 0xAA
@@ -319,21 +292,6 @@ class TestPeersOfTheirOwn:
             assert pair.wait(1) == [Status.PEER_LOST]
         assert pair.submit(Verb.WRITE, [0], [0], [1]) is Status.PEER_LOST
         assert pair.link.note(b"x") == Status.PEER_LOST
-
-    @pytest.mark.parametrize("path", ["shm"])
-    def test_no_read_succeeds_once_the_target_is_killed(self, sides: Sides) -> None:
-        """This holds even if the target's socket stays open, as it does after a fork."""
-        initiator, target, near, far, ring = sides
-        child = Child("target", "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
-        try:
-            assert child.line() == "ready"
-            pair = Pair("shm", initiator, target)
-            pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
-            assert [pair.move(verb, [0], [0], [4096]) for verb in (Verb.WRITE, Verb.READ)] == [Status.OK, Status.OK]
-        finally:
-            child.close()
-        assert [pair.move(Verb.READ, [0], [0], [size]) for size in (4096, 8 * MIB)] == [Status.PEER_LOST, Status.PEER_LOST]
-        pair.link.end()
 
     def test_sender_killed_mid_write_fails_only_the_incoming_transfer_that_it_was_writing(self, sides: Sides, path: str) -> None:
         initiator, target, near, far, ring = sides
@@ -391,8 +349,8 @@ class TestEnds:
 
     def test_closing_a_link_fails_its_batches_in_flight(self, make_pair: MakePair) -> None:
         pair = make_pair(8 * MIB, serve=False)
-        for verb in Verb:
-            assert pair.submit(verb, [0], [0], [8 * MIB]) is Status.OK
+        for _ in range(2):
+            assert pair.submit(Verb.WRITE, [0], [0], [8 * MIB]) is Status.OK
         pair.link.end()
         assert pair.wait(1, 2) == [Status.PEER_LOST, Status.PEER_LOST]
         assert pair.initiator.endpoint.deregister(pair.initiator.region, 0.0) is True
@@ -405,15 +363,12 @@ class TestEnds:
         assert (ended.link, ended.status) == (pair.served, Status.CANCELLED)
         fill(pair.target.memory, 4)
         theirs = pair.target.memory.copy()
-        for verb in Verb:
-            status = pair.submit(verb, [0], [0], [1 << 20])
-            if status is Status.OK:
-                pair.poll(0.3)
-                assert pair.results.get(pair.last_batch, (None, 0))[0] in (None, Status.PEER_LOST), (
-                    "a dropped link carries nothing"
-                )
-            else:
-                assert status is Status.PEER_LOST
+        status = pair.submit(Verb.WRITE, [0], [0], [1 << 20])
+        if status is Status.OK:
+            pair.poll(0.3)
+            assert pair.results.get(pair.last_batch, (None, 0))[0] in (None, Status.PEER_LOST), "a dropped link carries nothing"
+        else:
+            assert status is Status.PEER_LOST
         np.testing.assert_array_equal(pair.target.memory, theirs)
         pair.target.endpoint.drop(pair.served)
         if pair.path == "tcp":
@@ -429,12 +384,12 @@ class TestEnds:
         pair.target.endpoint.close()
         if pair.path == "shm":
             until(lambda: pair.polled(0.05).link.ended, "the end of the link")
-            assert pair.submit(Verb.READ, [0], [0], [8]) is Status.PEER_LOST
+            assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.PEER_LOST
         else:
             until(lambda: pair.polled(0.05).link.streams == 0, "the end of its streams")
         pair.initiator.endpoint.close()
         assert pair.link.ended
-        assert pair.submit(Verb.READ, [0], [0], [8]) is Status.PEER_LOST
+        assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.PEER_LOST
 
 
 @pytest.mark.parametrize("path", ["tcp"])
@@ -457,18 +412,15 @@ class TestStreams:
         assert (broken, pair.link.broken_streams(), pair.link.streams) == (1, 0, 2)
         assert not any(event.kind in (EventKind.ARRIVED, EventKind.LINK_ENDED) for event in pair.target.look(0.6))
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_batch_completes_after_the_links_only_tcp_stream_breaks_and_is_replaced(
-        self, make_pair: MakePair, verb: Verb
-    ) -> None:
+    def test_batch_completes_after_the_links_only_tcp_stream_breaks_and_is_replaced(self, make_pair: MakePair) -> None:
         pair = make_pair(64 * MIB, streams=1)
         fill(pair.initiator.memory, 1)
         fill(pair.target.memory, 2)
         pair.target.open(1)
         offsets, lengths = pages_of(64 * MIB)
-        destination = pair.target.memory if verb is Verb.WRITE else pair.initiator.memory
+        destination = pair.target.memory
         before = destination[:65536].copy()
-        assert pair.submit(verb, offsets, offsets, lengths) is Status.OK
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths) is Status.OK
         until(lambda: not np.array_equal(destination[:65536], before), "a first page")
         pair.near[0].shutdown(socket.SHUT_RDWR)
         while not pair.link.broken_streams():
@@ -479,8 +431,7 @@ class TestStreams:
         pair.serve()
         assert pair.wait(1) == [Status.OK]
         np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
-        if verb is Verb.WRITE:
-            assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
+        assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
 
     def test_link_ends_with_peer_lost_if_its_only_tcp_stream_breaks_and_does_not_reconnect(self, make_pair: MakePair) -> None:

@@ -23,13 +23,11 @@ from tests.transfer.native.native_rig import (
     ANSWER,
     BYE,
     COMMAND,
-    DATA,
     EPOCH,
     MAGIC,
     NOTE,
     PAD,
     PATIENCE,
-    READ,
     WRITE,
     Pair,
     RawInitiator,
@@ -319,19 +317,23 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         assert [event for event in side.look() if event.kind == EventKind.ARRIVED] == arrived
 
-    def test_target_stops_accepting_read_commands_from_a_peer_that_does_not_consume_the_replies(
+    def test_target_stops_accepting_commands_from_a_peer_that_does_not_consume_the_replies(
         self, side: Side, make_raw: MakeRaw
     ) -> None:
         """The reply queue is bounded: the target stops reading this peer's commands and keeps serving others."""
         raw = make_raw()
         honest = make_raw()
         raw.sock.setblocking(False)
-        most = INSIDE[0]  # Excludes the range that the other peer writes concurrently.
-        one = command(READ, op=1, slices=1, region=side.region, count=1, nbytes=most) + with_digest(struct.pack("<QQ", 0, most))
+        one = command(WRITE, op=1, slices=1, window=99, epoch=EPOCH, region=side.region, count=1, nbytes=1)
+        one += with_digest(struct.pack("<QQ", 0, 1)) + with_digest(b"x")
+        unsent = b""
         sent = 0
         try:
             while sent < 256 << 20:
-                sent += raw.sock.send(one * 1000)
+                unsent = unsent or one * 1000
+                num_sent = raw.sock.send(unsent)
+                unsent = unsent[num_sent:]
+                sent += num_sent
         except BlockingIOError:
             still_works(side, honest)
         assert sent < 256 << 20, "the target kept reading commands although its replies were not consumed"
@@ -361,7 +363,7 @@ def _nonsense(rng: random.Random, region: int) -> bytes:
         ]
         total = sum(length for _, length in extents)
         said += command(
-            rng.choice([WRITE, READ, NOTE, rng.randrange(256)]),
+            rng.choice([WRITE, NOTE, rng.randrange(256)]),
             first=MAGIC if rng.random() < 0.95 else rng.getrandbits(32),
             op=rng.choice([1, 2, rng.getrandbits(64)]),
             slice=rng.choice([0, 1, rng.getrandbits(32)]),
@@ -400,7 +402,7 @@ class TestRings:
         ended(side, raw)
         still_works(side, honest)
 
-    @pytest.mark.parametrize("kind", [PAD, READ, 0, 77])
+    @pytest.mark.parametrize("kind", [PAD, 2, 0, 77])
     def test_command_of_an_invalid_kind_closes_the_link(self, side: Side, make_raw: MakeRaw, kind: int) -> None:
         raw = make_raw()
         raw.say(command(kind, first=72, op=1, slices=1))
@@ -460,7 +462,7 @@ class TestRings:
         fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         os.ftruncate(fd, SIZE)
         with near, far, pytest.raises((ValueError, OSError)):
-            side.endpoint.serve_shm(far.fileno(), *ring, [(0, fd, 0, 0, SIZE, True)])
+            side.endpoint.serve_shm(far.fileno(), *ring, [(0, fd, 0, 0, SIZE)])
         for each in (fd, *ring):
             os.close(each)
 
@@ -575,10 +577,8 @@ class TestTargets:
             (MAGIC, ACK, 0, 0, 77, 0, 0, 0),
             (MAGIC, ACK, 0, 0, 1, 3, 0, 0),
             (MAGIC + 1, ACK, 0, 0, 1, 0, 0, 0),
-            (MAGIC, DATA, 0, 0, 1, 0, 0, 1 << 40),
-            (MAGIC, DATA, 0, 0, 1, 0, 0, 4096),
         ],
-        ids=["kind", "status", "op", "slice", "magic", "bytes", "data for a write"],
+        ids=["kind", "status", "op", "slice", "magic"],
     )
     @pytest.mark.parametrize("path", ["tcp"])
     def test_initiator_ends_the_link_if_the_target_sends_an_invalid_reply(
@@ -590,17 +590,6 @@ class TestTargets:
         assert pair.submit(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
         sock.recv(1)
         sock.sendall(sealed(ANSWER.pack(*reply)) + bytes(8192))
-        self.lost(pair, before)
-
-    @pytest.mark.parametrize("nbytes", [0, 8191, 8193, 1 << 40])
-    @pytest.mark.parametrize("path", ["tcp"])
-    def test_read_reply_of_the_wrong_length_ends_the_link(self, victim: tuple[Pair, socket.socket, int], nbytes: int) -> None:
-        pair, sock, _ = victim
-        fill(pair.initiator.memory, 1)
-        before = pair.initiator.memory.copy()
-        assert pair.submit(Verb.READ, [0], [0], [8 << 10]) is Status.OK
-        sock.recv(1)
-        sock.sendall(sealed(ANSWER.pack(MAGIC, DATA, 0, 0, 1, 0, 0, nbytes)) + bytes(8200))
         self.lost(pair, before)
 
     @pytest.mark.parametrize(
@@ -638,14 +627,15 @@ class TestTargets:
         fd = linux.memfd_create("unsealed", linux.MFD_CLOEXEC)
         os.ftruncate(fd, SIZE)
         pair = Pair("shm", side, side)
-        pair.link = side.endpoint.connect_shm(
-            near.fileno(), *ring, [(1, fd, 0, 0, SIZE, True), (2, -1, os.getpid(), 16, SIZE, True)]
-        )
-        assert pair.move(Verb.READ, [0], [0], [SIZE]) is Status.OK
+        other = side.endpoint.register(np.zeros(SIZE, np.uint8))
+        side.open(1)
+        pair.link = side.endpoint.connect_shm(near.fileno(), *ring)
+        side.endpoint.serve_shm(far.fileno(), *ring, [(1, fd, 0, 0, SIZE), (2, -1, os.getpid(), 16, SIZE)])
+        assert pair.move(Verb.WRITE, [0], [0], [SIZE]) is Status.OK
         os.ftruncate(fd, 4096)
-        assert pair.move(Verb.READ, [0], [0], [SIZE]) is Status.SOURCE_LOST
-        assert pair.move(Verb.READ, [0], [0], [4096]) is Status.OK
-        assert pair.move(Verb.READ, [0], [0], [4096], remote_region=1) is Status.SOURCE_LOST, "no such address"
+        assert pair.move(Verb.WRITE, [0], [0], [SIZE]) is Status.SOURCE_LOST
+        assert pair.move(Verb.WRITE, [0], [0], [4096]) is Status.OK
+        assert pair.move(Verb.WRITE, [0], [0], [4096], local_region=other) is Status.SOURCE_LOST, "no such address"
         pair.link.end()
         for end in (near, far):
             end.close()
@@ -657,17 +647,17 @@ class TestTargets:
 def test_private_memory_is_read_with_process_vm_readv(side: Side, path: str) -> None:
     """Without a shared file, reads use ``process_vm_readv``. Here the process reads from itself."""
     theirs = np.random.default_rng(2).integers(0, 256, SIZE, dtype=np.uint8)
-    memories = [(2, -1, os.getpid(), theirs.ctypes.data, SIZE, True)]
+    memories = [(2, -1, os.getpid(), theirs.ctypes.data, SIZE)]
     near, far = socket.socketpair()
     ring = core.create_ring()
     pair = Pair("shm", side, side)
-    pair.link = side.endpoint.connect_shm(near.fileno(), *ring, memories)
+    pair.link = side.endpoint.connect_shm(near.fileno(), *ring)
     side.endpoint.serve_shm(far.fileno(), *ring, memories)
     places = words(*range(0, SIZE, 1024))
-    assert pair.move(Verb.READ, places[::-1].copy(), places, words(*[1000] * len(places))) is Status.OK
+    side.open(1)
+    assert pair.move(Verb.WRITE, places, places[::-1].copy(), words(*[1000] * len(places))) is Status.OK
     rows = side.memory.reshape(-1, 1024)[::-1, :1000]
     np.testing.assert_array_equal(rows, theirs.reshape(-1, 1024)[:, :1000])
-    side.open(1)
     assert pair.move(Verb.WRITE, [0], [5], [SIZE - 10]) is Status.OK
     np.testing.assert_array_equal(side.memory[5 : SIZE - 5], theirs[: SIZE - 10])
     pair.link.end()

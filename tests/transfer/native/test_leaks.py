@@ -36,9 +36,8 @@ def stays_flat(step: Callable[[int], None], rounds: int, warm: int) -> None:
 
 
 def one_batch(pair: Pair, number: int) -> None:
-    verb = Verb.WRITE if number % 4 else Verb.READ
     places = words(number % 1000, 5000, 9000)
-    assert pair.move(verb, places, places, words(1, 100, 1000)) is Status.OK
+    assert pair.move(Verb.WRITE, places, places, words(1, 100, 1000)) is Status.OK
     pair.results.clear()
     if number % 100 == 0:
         assert pair.link.note(b"n") == Status.OK

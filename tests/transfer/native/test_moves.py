@@ -23,23 +23,20 @@ def filled(pair: Pair) -> Pair:
     return pair
 
 
-def expected(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -> tuple[np.ndarray, np.ndarray]:
+def expected(pair: Pair, local: Words, remote: Words, lengths: Words) -> tuple[np.ndarray, np.ndarray]:
     """Compute both sides' expected memory after a batch with a naive reference copy."""
     ours = pair.initiator.memory.copy()
     theirs = pair.target.memory.copy()
     for a, b, n in zip(local.tolist(), remote.tolist(), lengths.tolist(), strict=True):
-        if verb is Verb.WRITE:
-            theirs[b : b + n] = pair.initiator.memory[a : a + n]
-        else:
-            ours[a : a + n] = pair.target.memory[b : b + n]
+        theirs[b : b + n] = pair.initiator.memory[a : a + n]
     return ours, theirs
 
 
-def check(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -> None:
-    ours, theirs = expected(pair, verb, local, remote, lengths)
-    assert pair.move(verb, local, remote, lengths, tag=TAG) is Status.OK
+def check(pair: Pair, local: Words, remote: Words, lengths: Words) -> None:
+    ours, theirs = expected(pair, local, remote, lengths)
+    assert pair.move(Verb.WRITE, local, remote, lengths, tag=TAG) is Status.OK
     assert pair.results[pair.last_batch][1] == lengths.sum()
-    if verb is Verb.WRITE and lengths.any():
+    if lengths.any():
         arrived = pair.target.wait(EventKind.ARRIVED)
         assert arrived[1:7] == (pair.served, 1, EPOCH, TAG, lengths.sum(), 0)
     assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
@@ -47,62 +44,59 @@ def check(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -
     np.testing.assert_array_equal(pair.target.memory, theirs)
 
 
-@pytest.mark.parametrize("verb", Verb)
 class TestMoves:
-    def test_single_extent_can_transfer_an_entire_registered_memory_region(self, filled: Pair, verb: Verb) -> None:
-        check(filled, verb, words(0), words(0), words(1 << 20))
+    def test_single_extent_can_transfer_an_entire_registered_memory_region(self, filled: Pair) -> None:
+        check(filled, words(0), words(0), words(1 << 20))
 
-    def test_scattered_pages_are_transferred(self, filled: Pair, verb: Verb) -> None:
+    def test_scattered_pages_are_transferred(self, filled: Pair) -> None:
         rng = np.random.default_rng(3)
         local, remote = (rng.permutation(256)[:200].astype(np.uint64) * np.uint64(4096) for _ in range(2))
-        check(filled, verb, local, remote, np.full(200, 4096, dtype=np.uint64))
+        check(filled, local, remote, np.full(200, 4096, dtype=np.uint64))
 
-    def test_single_byte_is_transferred(self, filled: Pair, verb: Verb) -> None:
-        check(filled, verb, words((1 << 20) - 1), words(77), words(1))
+    def test_single_byte_is_transferred(self, filled: Pair) -> None:
+        check(filled, words((1 << 20) - 1), words(77), words(1))
 
-    def test_unaligned_extents_of_many_lengths_are_transferred(self, filled: Pair, verb: Verb) -> None:
+    def test_unaligned_extents_of_many_lengths_are_transferred(self, filled: Pair) -> None:
         lengths = words(1, 3, 7, 63, 64, 65, 1023, 4097, 65537, 100001)
         places = np.cumsum(lengths + words(*[13] * 10)) - lengths
-        check(filled, verb, places + words(5), places, lengths)
+        check(filled, places + words(5), places, lengths)
 
-    def test_zero_length_extents_move_nothing(self, filled: Pair, verb: Verb) -> None:
-        check(filled, verb, words(0, 9, 1 << 20, 20), words(5, 5, 1 << 20, 0), words(0, 4, 0, 0))
+    def test_zero_length_extents_move_nothing(self, filled: Pair) -> None:
+        check(filled, words(0, 9, 1 << 20, 20), words(5, 5, 1 << 20, 0), words(0, 4, 0, 0))
 
-    def test_an_empty_batch_completes_at_once(self, filled: Pair, verb: Verb) -> None:
-        assert filled.submit(verb, [], [], []) is Status.OK
+    def test_an_empty_batch_completes_at_once(self, filled: Pair) -> None:
+        assert filled.submit(Verb.WRITE, [], [], []) is Status.OK
         assert filled.wait(filled.last_batch) == [Status.OK]
-        assert filled.submit(verb, [3], [4], [0]) is Status.OK
+        assert filled.submit(Verb.WRITE, [3], [4], [0]) is Status.OK
         assert filled.wait(filled.last_batch) == [Status.OK]
         assert filled.results[filled.last_batch][1] == 0
 
-    def test_adjacent_byte_ranges_are_transferred_correctly_to_destinations_in_reverse_order(
-        self, filled: Pair, verb: Verb
-    ) -> None:
-        check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
+    def test_adjacent_byte_ranges_are_transferred_correctly_to_destinations_in_reverse_order(self, filled: Pair) -> None:
+        check(filled, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
-    def test_strided_transfer_copies_the_same_pattern_of_byte_ranges_at_each_base_offset(self, filled: Pair, verb: Verb) -> None:
+    def test_strided_transfer_copies_the_same_pattern_of_byte_ranges_at_each_base_offset(self, filled: Pair) -> None:
         near = [100, 5000, 70_000]
         far = [40_000, 0, 90_000]
         rows = [(n + 10, f + 900, 300) for n, f in zip(near, far, strict=True)] + [
             (n + 1000, f + 7, 50) for n, f in zip(near, far, strict=True)
         ]
-        ours, theirs = expected(filled, verb, *(words(*column) for column in zip(*rows, strict=True)))
+        ours, theirs = expected(filled, *(words(*column) for column in zip(*rows, strict=True)))
         steps = (words(*near), words(*far))
-        assert filled.move(verb, words(10, 0, 1000), words(900, 0, 7), words(300, 0, 50), steps=steps) is Status.OK
+        assert filled.move(Verb.WRITE, words(10, 0, 1000), words(900, 0, 7), words(300, 0, 50), steps=steps) is Status.OK
         assert filled.results[filled.last_batch][1] == 3 * 350
         np.testing.assert_array_equal(filled.initiator.memory, ours)
         np.testing.assert_array_equal(filled.target.memory, theirs)
 
-    def test_batch_accepts_offsets_and_lengths_as_signed_int64_arrays(self, filled: Pair, verb: Verb) -> None:
+    def test_batch_accepts_offsets_and_lengths_as_signed_int64_arrays(self, filled: Pair) -> None:
         numbers = [np.array([n], dtype=np.int64) for n in (1, 2, 3)]
-        status = filled.link.submit(1, int(verb), 0, 1, EPOCH, TAG, 0, 0, *numbers, float("inf"))
+        status = filled.link.submit(1, int(Verb.WRITE), 0, 1, EPOCH, TAG, 0, 0, *numbers, float("inf"))
         assert status == Status.OK
         filled.last_batch = 1
         assert filled.wait(1) == [Status.OK]
 
     @given(data=st.data())
     @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
-    def test_random_extents_are_transferred(self, filled: Pair, verb: Verb, data: st.DataObject) -> None:
+    def test_random_extents_are_transferred(self, filled: Pair, data: st.DataObject) -> None:
         """Destinations are disjoint and shuffled; sources are arbitrary."""
         size = 1 << 20
         count = data.draw(st.integers(1, 60))
@@ -112,21 +106,18 @@ class TestMoves:
         to = cuts[::2][order].astype(np.uint64)
         lengths = (cuts[1::2] - cuts[::2])[order].astype(np.uint64)
         of = (rng.random(count) * (size - lengths)).astype(np.uint64)
-        local, remote = (of, to) if verb is Verb.WRITE else (to, of)
-        check(filled, verb, local, remote, lengths)
+        check(filled, of, to, lengths)
 
 
-@pytest.mark.parametrize("verb", Verb)
-def test_single_extent_of_several_megabytes_is_transferred_intact(make_pair: MakePair, verb: Verb) -> None:
+def test_single_extent_of_several_megabytes_is_transferred_intact(make_pair: MakePair) -> None:
     pair = make_pair(5 << 20)
     fill(pair.initiator.memory, 1)
     fill(pair.target.memory, 2)
     pair.target.open(1)
-    check(pair, verb, words(3), words(11), words((5 << 20) - 12))
+    check(pair, words(3), words(11), words((5 << 20) - 12))
 
 
-@pytest.mark.parametrize("verb", Verb)
-def test_idle_link_accepts_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Verb) -> None:
+def test_idle_link_accepts_more_than_a_million_extents_in_one_batch(make_pair: MakePair) -> None:
     """An idle link accepts a batch that exceeds the usual limit on in-flight extents."""
     count = (1 << 20) + 1
     pair = make_pair(count * 16)
@@ -135,7 +126,7 @@ def test_idle_link_accepts_more_than_a_million_extents_in_one_batch(make_pair: M
     pair.target.open(1)
     places = np.arange(count, dtype=np.uint64) * np.uint64(16)
     lengths = np.full(count, 8, dtype=np.uint64)
-    assert pair.move(verb, places + np.uint64(1), places, lengths) is Status.OK
+    assert pair.move(Verb.WRITE, places + np.uint64(1), places, lengths) is Status.OK
     ours, theirs = (side.memory.reshape(-1, 16) for side in (pair.initiator, pair.target))
     np.testing.assert_array_equal(ours[:, 1:9], theirs[:, :8])
     assert pair.results[pair.last_batch][1] == 8 * count
@@ -152,7 +143,7 @@ def test_write_that_two_threads_share_is_intact_wherever_its_extents_are_cut(mak
         lengths = np.diff(ends, prepend=0)
         remote = ends - lengths + np.arange(count)
         local = rng.integers(0, (2 << 20) - lengths)
-        check(pair, Verb.WRITE, *(each.astype(np.uint64) for each in (local, remote, lengths)))
+        check(pair, *(each.astype(np.uint64) for each in (local, remote, lengths)))
 
 
 def test_two_links_of_one_endpoint_are_independent(make_pair: MakePair) -> None:

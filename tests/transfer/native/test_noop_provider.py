@@ -52,7 +52,7 @@ class Rig:
             region, policy = (PIECES[:-1], (True, 0, 0)) if on_device else (object(), (False, 256, 2048))
             with near, far:
                 served, _ = core.serve_verbs(self.target, served, far.fileno(), pairs[1], [region] * num_regions, mailbox, policy)
-                link.add_rail(near.fileno(), pairs[0], [PIECES if on_device else 0] * num_regions, (0, 0, NUM_SLOTS), [])
+                link.add_rail(near.fileno(), pairs[0], [PIECES if on_device else 0] * num_regions, (0, 0, NUM_SLOTS))
         return link
 
     def write(self, window, layers=LAYERS, link=None):

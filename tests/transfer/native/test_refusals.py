@@ -5,8 +5,6 @@ from __future__ import annotations
 import ctypes
 import gc
 import mmap
-import os
-import socket
 import weakref
 from typing import Any
 
@@ -30,36 +28,29 @@ class TestSubmit:
         ("offset", "length"),
         [(SIZE - 9, 10), (SIZE, 1), (SIZE + 1, 1), (0, SIZE + 1), ((1 << 64) - 1, 2), ((1 << 64) - 5, 5), (5, (1 << 64) - 5)],
     )
-    @pytest.mark.parametrize("verb", Verb)
-    def test_batch_with_an_extent_outside_the_local_memory_region_is_refused(
-        self, pair: Pair, verb: Verb, offset: int, length: int
-    ) -> None:
+    def test_batch_with_an_extent_outside_the_local_memory_region_is_refused(self, pair: Pair, offset: int, length: int) -> None:
         pair.target.open(1)
-        assert pair.submit(verb, [0, offset], [0, 16], [8, length]) is Status.OUT_OF_RANGE
+        assert pair.submit(Verb.WRITE, [0, offset], [0, 16], [8, length]) is Status.OUT_OF_RANGE
         self.still_works(pair)
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_adjacent_extents_whose_lengths_overflow_are_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_adjacent_extents_whose_lengths_overflow_are_refused(self, pair: Pair) -> None:
         """The extents are adjacent, and their lengths add up to 10 modulo 2**64."""
         pair.target.open(1)
-        assert pair.submit(verb, [100, 50], [100, 50], [(1 << 64) - 50, 60]) is Status.OUT_OF_RANGE
+        assert pair.submit(Verb.WRITE, [100, 50], [100, 50], [(1 << 64) - 50, 60]) is Status.OUT_OF_RANGE
         self.still_works(pair)
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_unregistered_local_region_is_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_unregistered_local_region_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
-        assert pair.submit(verb, [0], [0], [8], local_region=1) is Status.NOT_REGISTERED
+        assert pair.submit(Verb.WRITE, [0], [0], [8], local_region=1) is Status.NOT_REGISTERED
         self.still_works(pair)
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_batch_whose_destination_ranges_overlap_is_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_batch_whose_destination_ranges_overlap_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
         apart = [0, 100, 200]
         close = [0, 9, 1000]
-        local, remote = (apart, close) if verb is Verb.WRITE else (close, apart)
-        assert pair.submit(verb, local, remote, [10, 10, 10]) is Status.OVERLAP
-        assert pair.submit(verb, [0, 0], [0, 0], [10, 10]) is Status.OVERLAP
-        assert pair.move(verb, [0, 0], [0, 0], [10, 0]) is Status.OK
+        assert pair.submit(Verb.WRITE, apart, close, [10, 10, 10]) is Status.OVERLAP
+        assert pair.submit(Verb.WRITE, [0, 0], [0, 0], [10, 10]) is Status.OVERLAP
+        assert pair.move(Verb.WRITE, [0, 0], [0, 0], [10, 0]) is Status.OK
         self.still_works(pair)
 
     def test_write_with_overlapping_source_extents_succeeds(self, pair: Pair) -> None:
@@ -85,14 +76,13 @@ class TestSubmit:
         with pytest.raises(ValueError, match="remote_steps must have the same size"):
             pair.submit(Verb.WRITE, [0], [0], [8], steps=(words(0, 8), words(0)))
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_strided_batch_is_checked_for_bounds_and_overlap_at_every_base_offset(self, pair: Pair, verb: Verb) -> None:
+    def test_strided_batch_is_checked_for_bounds_and_overlap_at_every_base_offset(self, pair: Pair) -> None:
         pair.target.open(1)
-        assert pair.submit(verb, [8], [0], [8], steps=(words(0, SIZE - 15), words(0, 8))) is Status.OUT_OF_RANGE
+        assert pair.submit(Verb.WRITE, [8], [0], [8], steps=(words(0, SIZE - 15), words(0, 8))) is Status.OUT_OF_RANGE
         apart = words(0, 100)
         close = words(0, 9)
-        steps = (apart, close) if verb is Verb.WRITE else (close, apart)
-        assert pair.submit(verb, [0], [0], [10], steps=steps) is Status.OVERLAP
+        steps = (apart, close)
+        assert pair.submit(Verb.WRITE, [0], [0], [10], steps=steps) is Status.OVERLAP
         self.still_works(pair)
 
     def still_works(self, pair: Pair) -> None:
@@ -104,18 +94,18 @@ class TestSubmit:
 class TestTarget:
     """Errors that the target detects. The batch completes with the error and neither side's memory changes."""
 
-    def refused(self, pair: Pair, among: set[Status], verb: Verb, *batch: list[int], **options: Any) -> None:
+    def refused(self, pair: Pair, among: set[Status], *batch: list[int], **options: Any) -> None:
         fill(pair.initiator.memory, 1)
         fill(pair.target.memory, 2)
         ours = pair.initiator.memory.copy()
         theirs = pair.target.memory.copy()
         before = pair.target.endpoint.refused
         taken = pair.last_batch
-        status = pair.move(verb, *batch, **options)
+        status = pair.move(Verb.WRITE, *batch, **options)
         assert status in among
         np.testing.assert_array_equal(pair.initiator.memory, ours)
         np.testing.assert_array_equal(pair.target.memory, theirs)
-        if verb is Verb.WRITE and pair.last_batch > taken:  # The initiator did not reject it locally.
+        if pair.last_batch > taken:  # The initiator did not reject it locally.
             assert pair.target.endpoint.refused[status] > before[status]
             assert pair.results[pair.last_batch][1] == 0
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
@@ -124,44 +114,40 @@ class TestTarget:
         np.testing.assert_array_equal(pair.target.memory, ours)
 
     @pytest.mark.parametrize(("offset", "length"), [(SIZE - 9, 10), (SIZE, 1), (1 << 63, 8), ((1 << 64) - 9, 8)])
-    @pytest.mark.parametrize("verb", Verb)
-    def test_access_to_an_out_of_bounds_remote_byte_range_is_refused(
-        self, pair: Pair, verb: Verb, offset: int, length: int
-    ) -> None:
+    def test_access_to_an_out_of_bounds_remote_byte_range_is_refused(self, pair: Pair, offset: int, length: int) -> None:
         pair.target.open(1)
-        self.refused(pair, OUTSIDE, verb, [0, 16], [0, offset], [8, length])
+        self.refused(pair, OUTSIDE, [0, 16], [0, offset], [8, length])
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_unregistered_remote_region_is_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_unregistered_remote_region_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
-        self.refused(pair, {Status.NOT_REGISTERED}, verb, [0], [0], [8], remote_region=5)
+        self.refused(pair, {Status.NOT_REGISTERED}, [0], [0], [8], remote_region=5)
 
     def test_write_is_refused_if_its_permission_is_for_another_memory_region(self, pair: Pair) -> None:
         other = np.zeros(SIZE, dtype=np.uint8)
         region = pair.target.endpoint.register(other)
         pair.target.open(1)
-        self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0], [0], [8], remote_region=region)
+        self.refused(pair, {Status.OUTSIDE_WINDOW}, [0], [0], [8], remote_region=region)
         assert not other.any()
 
     def test_write_that_names_an_unknown_write_window_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
-        self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], window=2)
+        self.refused(pair, {Status.STALE_WINDOW}, [0], [0], [8], window=2)
 
     @pytest.mark.parametrize("epoch", [EPOCH - 1, EPOCH + 1, 0])
     def test_write_with_the_wrong_generation_number_for_its_destination_is_refused_as_stale(self, pair: Pair, epoch: int) -> None:
         pair.target.open(1)
-        self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8], epoch=epoch)
+        self.refused(pair, {Status.STALE_WINDOW}, [0], [0], [8], epoch=epoch)
 
     def test_write_to_a_closed_write_window_is_refused_as_stale(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
-        self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8])
+        self.refused(pair, {Status.STALE_WINDOW}, [0], [0], [8])
 
     def test_reopened_write_window_refuses_writes_that_carry_its_previous_epoch(self, pair: Pair) -> None:
         pair.target.open(1)
         pair.target.close_window(1)
         pair.target.open(1, epoch=EPOCH + 1)
-        self.refused(pair, {Status.STALE_WINDOW}, Verb.WRITE, [0], [0], [8])
+        self.refused(pair, {Status.STALE_WINDOW}, [0], [0], [8])
         assert pair.move(Verb.WRITE, [0], [0], [8], epoch=EPOCH + 1) is Status.OK
 
     @pytest.mark.parametrize(
@@ -186,7 +172,7 @@ class TestTarget:
         """The part inside the window is not written either, because a slice is validated before any of it is copied."""
         pair.target.open(1, (1000, 1000), (3000, 1000))
         offsets, lengths = (list(column) for column in zip(*extents, strict=True))
-        self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0] * len(offsets), offsets, lengths)
+        self.refused(pair, {Status.OUTSIDE_WINDOW}, [0] * len(offsets), offsets, lengths)
 
     def test_write_into_a_gap_between_writable_pages_is_refused(self, pair: Pair) -> None:
         """The window covers every other 4 KiB page, which the core stores as a bitmap instead of a sorted list."""
@@ -194,7 +180,7 @@ class TestTarget:
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0], [4096 * 2], [4096]) is Status.OK
         pair.target.wait(EventKind.ARRIVED)
-        self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0], [4096 * 2], [4097])
+        self.refused(pair, {Status.OUTSIDE_WINDOW}, [0], [4096 * 2], [4097])
         for offset in (4096 * 2 - 1, 4096, 4096 * 64):
             before = pair.target.memory.copy()
             assert pair.move(Verb.WRITE, [0], [offset], [2]) is Status.OUTSIDE_WINDOW
@@ -216,28 +202,6 @@ class TestTarget:
         assert not pair.target.memory[half:].any()
         assert pair.move(Verb.WRITE, [0], [0], [half]) is Status.OK
         assert pair.target.wait(EventKind.ARRIVED).nbytes == half
-
-    def test_region_without_read_access_cannot_be_read(self, pair: Pair) -> None:
-        secret = np.full(SIZE, 7, dtype=np.uint8)
-        region = pair.target.endpoint.register(secret, remote_read=False)
-        if pair.path == "shm":  # The initiator learns this from the handshake.
-            pair.close_fds()
-            memories = [*pair.target.memories, (0, pair.target.fd, 0, 0, SIZE, False)]
-            pair.link = connect_with(pair, memories)
-        self.refused(pair, {Status.NOT_READABLE}, Verb.READ, [0], [0], [8], remote_region=region)
-
-
-def connect_with(pair: Pair, memories: list[Any]) -> Any:
-    """Open and serve a shared-memory link whose initiator sees ``memories`` as the target's regions."""
-    near, far = socket.socketpair()
-    ring = core.create_ring()
-    link = pair.initiator.endpoint.connect_shm(near.fileno(), *ring, memories)
-    pair.target.endpoint.serve_shm(far.fileno(), *ring, pair.initiator.memories)
-    near.close()
-    far.close()
-    for fd in ring:
-        os.close(fd)
-    return link
 
 
 class TestBounds:
@@ -342,30 +306,19 @@ class TestDeregister:
 
     def test_deregistering_succeeds_once_the_batch_in_flight_is_cancelled(self, make_pair: MakePair) -> None:
         pair = make_pair(serve=False)
-        if pair.path == "shm":
-            pytest.skip("a read of shared memory is over when it is polled")
-        assert pair.submit(Verb.READ, [0], [0], [SIZE]) is Status.OK
+        assert pair.submit(Verb.WRITE, [0], [0], [4096]) is Status.OK
         assert pair.initiator.endpoint.deregister(pair.initiator.region, 0.05) is False
         pair.link.cancel(1)
         assert pair.wait(1) == [Status.CANCELLED]
         assert pair.initiator.endpoint.deregister(pair.initiator.region, PATIENCE) is True
-        pair.initiator.memory[:] = 0x55
-        pair.target.memory[:] = 0xAA
-        pair.serve()
-        other = np.zeros(100, dtype=np.uint8)
-        region = pair.initiator.endpoint.register(other)
-        assert pair.move(Verb.READ, [0], [0], [100], local_region=region) is Status.OK
-        assert (other == 0xAA).all()
-        assert (pair.initiator.memory == 0x55).all()
 
-    @pytest.mark.parametrize("verb", Verb)
-    def test_region_that_the_target_has_deregistered_is_refused(self, pair: Pair, verb: Verb) -> None:
+    def test_region_that_the_target_has_deregistered_is_refused(self, pair: Pair) -> None:
         pair.target.open(1)
-        assert pair.move(verb, [0], [0], [SIZE]) is Status.OK
+        assert pair.move(Verb.WRITE, [0], [0], [SIZE]) is Status.OK
         assert pair.target.endpoint.deregister(pair.target.region, PATIENCE) is True
         theirs = pair.target.memory.copy()
         pair.initiator.memory[:] = 3
-        assert pair.move(verb, [0], [0], [SIZE]) is Status.NOT_REGISTERED
+        assert pair.move(Verb.WRITE, [0], [0], [SIZE]) is Status.NOT_REGISTERED
         np.testing.assert_array_equal(pair.target.memory, theirs)
         assert (pair.initiator.memory == 3).all()
 

@@ -11,21 +11,20 @@ from contextlib import ExitStack, closing
 import numpy as np
 
 from kvferry.native import core
-from kvferry.native.status import Status
+from kvferry.native.status import Status, Verb
 from kvferry.transfer.polling import start_polling
 from tests.transfer.hand_made import COMMAND, MAGIC
-from tests.transfer.native.native_rig import sealed, tcp_sockets, with_digest
+from tests.transfer.native.native_rig import sealed, tcp_sockets, with_digest, words
 
 NUM_PEERS = 40
 SHARE_BYTES = 4096
 WRITE = 1
-READ = 2
 NOTE = 3
 REPLY = struct.Struct("<IBBHQIIQ")
 
 
 class SlowPeer:
-    """Sends random writes, refused writes, reads and notes in random pieces, and knows what they must lead to."""
+    """Sends random writes, refused writes and notes in random pieces, and knows what they must lead to."""
 
     def __init__(self, sock, offset, chance):
         self.sock = sock
@@ -33,7 +32,7 @@ class SlowPeer:
         self.replies = b""
         self.memory = bytearray(SHARE_BYTES)
         for op in range(1, 6):
-            kind = chance.choice((WRITE, WRITE, READ, NOTE))
+            kind = chance.choice((WRITE, WRITE, NOTE))
             is_stale = chance.random() < 0.3
             start = chance.randrange(2048)
             data = chance.randbytes(chance.randrange(1, 2048))
@@ -41,12 +40,8 @@ class SlowPeer:
             self.unsent += sealed(head)
             if kind != NOTE:
                 self.unsent += with_digest(struct.pack("<QQ", offset + start, len(data)))
-            if kind != READ:
-                self.unsent += with_digest(data)
-            if kind == READ:
-                self.replies += sealed(REPLY.pack(MAGIC, 2, 0, 0, op, 0, 0, len(data)))
-                self.replies += with_digest(self.memory[start : start + len(data)])
-            elif kind == WRITE:
+            self.unsent += with_digest(data)
+            if kind == WRITE:
                 self.replies += sealed(REPLY.pack(MAGIC, 1, Status.STALE_WINDOW if is_stale else 0, 0, op, 0, 0, len(data)))
                 if not is_stale:
                     self.memory[start : start + len(data)] = data
@@ -113,7 +108,8 @@ def test_native_core_poller_does_not_starve_a_link_while_other_endpoints_are_alw
             stack.callback(start_polling(each, lambda _: None if is_done.is_set() else 0.0).wait)
         stack.callback(link.end)
         stack.callback(is_done.set)
+        target.open_window(1, 1, 0, words(0), words(8))
         target.serve_tcp(0, far.fileno())
         for batch in range(1, 21):
-            link.submit(batch, 0, 0, 0, 0, bytes(16), 0, 0, *(np.array([value], np.uint64) for value in (0, 0, 8)), math.inf)
+            link.submit(batch, Verb.WRITE, 0, 1, 1, bytes(16), 0, 0, words(0), words(0), words(8), math.inf)
             assert arrived.get(timeout=60) == (batch, Status.OK)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
-from dataclasses import fields, replace
+from dataclasses import fields
 from ipaddress import IPv6Address
 
 import pytest
@@ -65,7 +65,7 @@ identities = st.builds(
     st.builds(Fingerprint, NAMES, NAMES, NAMES, NAMES, NAMES, NAMES),
 )
 regions = st.lists(
-    st.builds(RegionInfo, st.integers(0, 2**62), st.sampled_from(RegionKind), st.integers(0, 2**61), st.booleans()),
+    st.builds(RegionInfo, st.integers(0, 2**62), st.sampled_from(RegionKind), st.integers(0, 2**61)),
     max_size=MAX_REGIONS,
 ).map(tuple)
 queues = st.builds(
@@ -73,9 +73,7 @@ queues = st.builds(
     U24, U24, st.ip_addresses(v=6).map(lambda gid: gid.packed.hex(":", 2)), st.integers(0, 2**16 - 1),
     st.sampled_from([256, 512, 1024, 2048, 4096]), st.integers(0, 255),
 )  # fmt: skip
-rails = st.builds(
-    RailInfo, queues, st.tuples(U64, U32, st.integers(1, 2**16)), st.lists(st.tuples(U64, U32), max_size=MAX_REGIONS).map(tuple)
-)
+rails = st.builds(RailInfo, queues, st.tuples(U64, U32, st.integers(1, 2**16)))
 FAIL = Fail(GrantId(1), Epoch(2), ProtocolError("what", why="why"))
 frames: st.SearchStrategy[Frame] = st.one_of(
     st.builds(
@@ -88,7 +86,7 @@ frames: st.SearchStrategy[Frame] = st.one_of(
         st.none() | queues,
         st.booleans(),
     ),
-    st.builds(Welcome, identities, regions, st.none() | rails),
+    st.builds(Welcome, identities, st.none() | rails),
     st.builds(Refuse, identities, errors),
     st.builds(Fail, U64.map(GrantId), U32.map(Epoch), errors),
     st.builds(Checksums, U64.map(GrantId), U32.map(Epoch), st.lists(U64, min_size=1, max_size=9).map(tuple)),
@@ -182,9 +180,9 @@ def test_protocol_version_mismatch_is_named_in_the_error() -> None:
 
 
 def test_oversized_frame_is_not_encoded() -> None:
-    regions = (RegionInfo(2**62, RegionKind.MEMFD, 2**61, True),) * 2000
-    with pytest.raises(ProtocolError, match="WELCOME"):
-        encode(Welcome(IDENTITY, regions))
+    regions = (RegionInfo(2**62, RegionKind.MEMFD, 2**61),) * 2000
+    with pytest.raises(ProtocolError, match="HELLO"):
+        encode(Hello(IDENTITY, Path.TCP, "0" * 16, 0, regions))
 
 
 IDENTITY = Identity(
@@ -220,13 +218,12 @@ QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").packed.hex(":", 2), 0,
         {"stream": 1 << 16},
         {"stream": True},
         {"regions": 1},
-        {"regions": [[1, 0, 0, True]] * (MAX_REGIONS + 1)},
-        {"regions": [[-1, 0, 0, True]]},
-        {"regions": [[1, 3, 0, True]]},
-        {"regions": [[1, 0, 0, 1]]},
-        {"regions": [[1, 0, 0]]},
-        {"regions": [[1 << 62, 2, 1 << 62, True]]},
-        {"regions": [[1.5, 0, 0, True]]},
+        {"regions": [[1, 0, 0]] * (MAX_REGIONS + 1)},
+        {"regions": [[-1, 0, 0]]},
+        {"regions": [[1, 3, 0]]},
+        {"regions": [[1, 0]]},
+        {"regions": [[1 << 62, 2, 1 << 62]]},
+        {"regions": [[1.5, 0, 0]]},
         {"checksums": 1},
         {"queue": 1},
         {"queue": {"qp_number": 1 << 24}},
@@ -265,5 +262,5 @@ def test_frame_with_too_deeply_nested_json_is_a_protocol_error() -> None:
 
 
 def test_peer_identity_round_trips_through_the_welcome_frame() -> None:
-    found = read(encode(Welcome(replace(IDENTITY), ())))
-    assert found == Welcome(IDENTITY, ())
+    found = read(encode(Welcome(IDENTITY)))
+    assert found == Welcome(IDENTITY)

@@ -38,7 +38,7 @@ from kvferry.transfer.protocol.sockets import (
     receive_into,
     send_with_descriptors,
 )
-from kvferry.transfer.protocol.wire import MAX_REGIONS, Fail, Frame, Identity, Refuse, RegionInfo, RegionKind, Welcome, encode
+from kvferry.transfer.protocol.wire import MAX_REGIONS, Fail, Frame, Identity, Refuse, Welcome, encode
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId
 from tests.support import linux
@@ -109,7 +109,7 @@ def send(sock: socket.socket, *frames: Frame) -> None:
 
 def welcome(sock: socket.socket) -> None:
     read_frame(sock)
-    send(sock, Welcome(IDENTITY, ()))
+    send(sock, Welcome(IDENTITY))
 
 
 def until_closed(sock: socket.socket) -> None:
@@ -137,9 +137,9 @@ def answers(data: bytes) -> Play:
         (lambda sock: read_frame(sock) and None, PeerUnavailableError),
         (answers(b"HTTP/1.1 400 Bad Request\r\n\r\n"), ProtocolError),
         (answers(encode(Fail(GrantId(1), Epoch(1), OutOfBlocksError("x")))), ProtocolError),
-        (answers(encode(Welcome(replace(IDENTITY, address=address("target", 2)), ()))), PeerUnavailableError),
-        (answers(encode(Welcome(replace(IDENTITY, address=address("other")), ()))), PeerUnavailableError),
-        (answers(encode(Welcome(replace(IDENTITY, layout=replace(LAYOUT, heads=9)), ()))), LayoutMismatchError),
+        (answers(encode(Welcome(replace(IDENTITY, address=address("target", 2))))), PeerUnavailableError),
+        (answers(encode(Welcome(replace(IDENTITY, address=address("other"))))), PeerUnavailableError),
+        (answers(encode(Welcome(replace(IDENTITY, layout=replace(LAYOUT, heads=9))))), LayoutMismatchError),
         (answers(encode(Refuse(IDENTITY, OutOfBlocksError("no more")))), OutOfBlocksError),
     ],
     ids=["closes", "closes after hello", "http", "fail", "restarted", "another node", "another layout", "refuses"],
@@ -191,20 +191,9 @@ def files(*sizes: int) -> list[int]:
     return made
 
 
-@pytest.mark.parametrize(
-    ("regions", "make"),
-    [
-        ([RegionInfo(100, RegionKind.MEMFD, 0, True)], list),
-        ([RegionInfo(100, RegionKind.MEMFD, 0, False)], lambda: files(100)),
-        ([RegionInfo(100, RegionKind.MEMFD, 0, True)], lambda: files(100, 100)),
-        ([RegionInfo(100, RegionKind.FILE, 0, True)], lambda: files(99)),
-        ([RegionInfo(100, RegionKind.FILE, 0, True)], lambda: [os.eventfd(0)]),
-        ([], lambda: files(*range(MAX_REGIONS + 1))),
-    ],
-    ids=["too few", "one that is closed", "too many", "too small", "no file", "far too many"],
-)
+@pytest.mark.parametrize("num_files", [1, MAX_REGIONS + 1])
 def test_sender_refuses_and_closes_unexpected_file_descriptors_in_a_handshake_response(
-    tmp_path: FilePath, regions: list[RegionInfo], make: Callable[[], list[int]]
+    tmp_path: FilePath, num_files: int
 ) -> None:
     rig = Rig(tmp_path)
     source = rig.source(PathPolicy.SHM)
@@ -218,8 +207,8 @@ def test_sender_refuses_and_closes_unexpected_file_descriptors_in_a_handshake_re
             with sock:
                 _, fds = read_frame_with_descriptors(sock, PATIENCE, 8)
                 assert len(fds) == 4  # a ring's three, and the source's pool
-                theirs = make()
-                send_with_descriptors(sock, encode(Welcome(IDENTITY, tuple(regions))), theirs)
+                theirs = files(*range(num_files))
+                send_with_descriptors(sock, encode(Welcome(IDENTITY)), theirs)
                 close_all([*fds, *theirs])
                 until_closed(sock)
 
@@ -310,7 +299,7 @@ def test_handoff_fails_at_its_deadline_if_the_peer_stops_reading_from_its_socket
 
     def play(sock: socket.socket) -> None:
         read_frame(sock)
-        send(sock, Welcome(replace(IDENTITY, layout=large), ()))
+        send(sock, Welcome(replace(IDENTITY, layout=large)))
         stop.wait(PATIENCE)
 
     ticket = impostor(play).ticket()

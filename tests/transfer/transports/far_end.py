@@ -82,14 +82,14 @@ class _Ears:
 
 
 class LocalFarEnd:
-    """``process`` has both regions as descriptors ``fds``; peers may read the first. ``rdma``: by devices too."""
+    """``process`` has both regions as descriptors ``fds``. ``rdma``: by devices too."""
 
     def __init__(self, process: int, fds: list[int], nbytes: int, unix: str, listen: str, *, rdma: bool) -> None:
         self._regions = Regions(ports=PORTS if rdma else ())
         self._files = [os.open(f"/proc/{process}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC) for fd in fds]
-        for index, fd in enumerate(self._files):
+        for fd in self._files:
             memory = np.frombuffer(mmap.mmap(fd, nbytes), dtype=np.uint8)
-            self._regions.register(memory, fd, readable=index == 0)
+            self._regions.register(memory, fd)
         self._ears = _Ears()
         where = (FilePath(unix), f"{listen}:0")
         self._receiver = Receiver(address("target"), FINGERPRINT, LAYOUT, self._regions, self._ears, *where, Refusals())

@@ -217,14 +217,13 @@ class Target:
         fingerprint: Fingerprint = FINGERPRINT,
         host: str = HOST,
         port: int = 0,
-        readable: bool = False,
         verify: Verify = Verify.OFF,
         copy_threads: int = 0,
     ) -> Target:
-        """``readable``: whether peers may READ the arena. ``copy_threads``: as :class:`Regions` has it."""
+        """``copy_threads``: as :class:`Regions` has it."""
         arena = SharedArena(layout.pool_bytes, seed=99)
         regions = Regions(copy_threads, PORTS)
-        pool = regions.register(arena.bytes, arena.fd, readable=readable)
+        pool = regions.register(arena.bytes, arena.fd)
         gate = TableGate(layout, clock or SystemClock(), regions, pool)
         where = address(name, life)
         unix = directory / "data.sock"

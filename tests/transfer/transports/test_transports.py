@@ -52,10 +52,6 @@ def write(near: list[int], far: list[int], lengths: list[int], scope: Scope = WI
     return Batch(next(numbers), Op.WRITE, offsets(*near), offsets(*far), offsets(*lengths), scope=scope, tag=tag)
 
 
-def read(near: list[int], far: list[int], lengths: list[int]) -> Batch:
-    return Batch(next(numbers), Op.READ, offsets(*near), offsets(*far), offsets(*lengths))
-
-
 def moved(
     source: npt.NDArray[np.uint8], target: npt.NDArray[np.uint8], rows: list[tuple[int, int, int]]
 ) -> npt.NDArray[np.uint8]:
@@ -83,22 +79,20 @@ def scattered(draw: st.DrawFn) -> tuple[int, list[tuple[int, int, int]]]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
 @given(example=scattered())
 @settings(max_examples=25)
-def test_reads_and_writes_copy_exactly_the_requested_bytes(
-    kind: str, op: Op, example: tuple[int, list[tuple[int, int, int]]]
-) -> None:
+def test_reads_and_writes_copy_exactly_the_requested_bytes(kind: str, example: tuple[int, list[tuple[int, int, int]]]) -> None:
     size, rows = example
     with tempfile.TemporaryDirectory() as directory:
         ends = ends_of(kind, size, FilePath(directory))
         try:
             ends.open_window(*WINDOW, offsets(0), offsets(size))
             starts, places, lengths = ([row[column] for row in rows] for column in range(3))
-            source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
+            source = ends.near
+            target = ends.far
             untouched = source.copy()
             expected = moved(source, target, rows)
-            batch = write(starts, places, lengths) if op is Op.WRITE else read(places, starts, lengths)
+            batch = write(starts, places, lengths)
             done = finished(ends.link, batch)[0]
             assert (done.status, done.bytes) == (Status.OK, sum(lengths))
             assert np.array_equal(target, expected)
@@ -107,16 +101,15 @@ def test_reads_and_writes_copy_exactly_the_requested_bytes(
             ends.close()
 
 
-@pytest.mark.parametrize("op", list(Op), ids=lambda op: op.name.lower())
-def test_batch_with_several_base_offsets_copies_its_byte_ranges_at_each_offset(ends: Ends, op: Op) -> None:
+def test_batch_with_several_base_offsets_copies_its_byte_ranges_at_each_offset(ends: Ends) -> None:
     rows = [(100, 2000, 30), (150, 2100, 7), (300, 0, 30), (350, 100, 7)]
-    source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
+    source = ends.near
+    target = ends.far
     expected = moved(source, target, rows)
-    batch = write([0, 50], [0, 100], [30, 7]) if op is Op.WRITE else read([0, 100], [0, 50], [30, 7])
+    batch = write([0, 50], [0, 100], [30, 7])
     here = offsets(100, 300)
     there = offsets(2000, 0)
-    local, remote = (here, there) if op is Op.WRITE else (there, here)
-    done = finished(ends.link, batch._replace(local_steps=local, remote_steps=remote))[0]
+    done = finished(ends.link, batch._replace(local_steps=here, remote_steps=there))[0]
     assert (done.status, done.bytes) == (Status.OK, 74)
     assert np.array_equal(target, expected)
 
@@ -142,11 +135,6 @@ BAD: dict[str, tuple[Callable[[], Batch], *tuple[Status, ...]]] = {
     "local region": (lambda: write([0], [0], [8])._replace(local_region=9), Status.NOT_REGISTERED),
     "beyond the local region": (lambda: write([SIZE - 4], [0], [8]), Status.OUT_OF_RANGE),
     "overlap": (lambda: write([0, 100], [0, 7], [8, 8]), Status.OVERLAP),
-    "read of a closed region": (lambda: read([0], [0], [8])._replace(remote_region=1), Status.NOT_READABLE),
-    "read of an unknown region": (lambda: read([0], [0], [8])._replace(remote_region=9), Status.NOT_REGISTERED),
-    "read beyond the region": (lambda: read([0], [SIZE - 4], [8]), Status.OUT_OF_RANGE),
-    "read into beyond": (lambda: read([SIZE - 4], [0], [8]), Status.OUT_OF_RANGE),
-    "read overlap": (lambda: read([0, 7], [0, 100], [8, 8]), Status.OVERLAP),
     "past deadline": (lambda: write([0], [0], [8])._replace(deadline=-1.0), Status.DEADLINE),
 }
 
@@ -158,7 +146,7 @@ def test_refused_batch_changes_nothing_and_keeps_the_link_open(ends: Ends, case:
     assert statuses(ends.link, make())[0] in allowed
     for memory, was in zip((ends.near, ends.far, ends.closed), before, strict=True):
         assert np.array_equal(memory, was)
-    assert statuses(ends.link, write([0], [0], [SIZE]), read([0], [0], [SIZE])) == [Status.OK, Status.OK]
+    assert statuses(ends.link, write([0], [0], [SIZE])) == [Status.OK]
 
 
 def test_write_window_made_of_many_extents_at_uneven_offsets_accepts_a_write_to_all_of_them(ends: Ends) -> None:
@@ -239,7 +227,7 @@ def test_closing_a_link_completes_every_batch(ends: Ends) -> None:
 def test_a_peer_that_is_lost_ends_the_link(ends: Ends) -> None:
     assert statuses(ends.link, write([0], [0], [8])) == [Status.OK]
     ends.lose_peer()
-    assert statuses(ends.link, write([0], [0], [8]), read([0], [0], [8])) == [Status.PEER_LOST] * 2
+    assert statuses(ends.link, write([0], [0], [8]), write([0], [0], [8])) == [Status.PEER_LOST] * 2
     assert ends.link.ended
     with pytest.raises(KvferryError) as caught:
         ends.connect()
@@ -247,18 +235,13 @@ def test_a_peer_that_is_lost_ends_the_link(ends: Ends) -> None:
 
 
 def test_region_is_deregistered_only_when_no_batch_uses_it(ends: Ends) -> None:
-    spare = np.zeros(1000, dtype=np.uint8)
-    region = ends.transport.register(spare)
-    batches = [read([0], [0], [1000])._replace(local_region=region) for _ in range(100)]
-    assert ends.link.submit(*batches) == 100
-    given_up = ends.transport.deregister(region, 0.0)
-    if given_up:
-        spare[:] = 0
+    assert ends.link.submit(*(write([0], [0], [1000]) for _ in range(100))) == 100
+    if ends.transport.deregister(0, 0.0):
+        ends.near[:] = 0xFF
     assert {c.status for c in completions(ends.link, 100)} <= {Status.OK, Status.NOT_REGISTERED}
-    if given_up:
-        assert not spare.any()
-    assert ends.transport.deregister(region, 10.0)
-    assert statuses(ends.link, read([0], [0], [8])._replace(local_region=region)) == [Status.NOT_REGISTERED]
+    assert not (ends.far[:1000] == 0xFF).all()
+    assert ends.transport.deregister(0, 10.0)
+    assert statuses(ends.link, write([0], [0], [8])) == [Status.NOT_REGISTERED]
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.OK])
@@ -275,7 +258,7 @@ def test_each_transport_failure_status_maps_to_a_typed_error_with_a_cause_and_a_
 def test_tcp_works_over_ipv6(tmp_path: FilePath) -> None:
     made = RealEnds(SIZE, tmp_path, "tcp", listen="[::1]")
     made.open_window(*WINDOW, *EVERYTHING)
-    assert statuses(made.link, write([0], [0], [SIZE]), read([0], [0], [SIZE])) == [Status.OK] * 2
+    assert statuses(made.link, write([0], [0], [SIZE])) == [Status.OK]
     made.close()
 
 

@@ -40,7 +40,7 @@ def offsets(*values: int) -> Offsets:
 
 
 class Ends(Protocol):
-    """``near`` is our region 0, ``far`` the peer's region 0; the peer's region 1, ``closed``, may not be read."""
+    """``near`` is our region 0, ``far`` the peer's region 0; the peer's region 1, ``closed``, is never granted."""
 
     near: Bytes
     far: Bytes
@@ -103,7 +103,7 @@ class FakeEnds:
         self.clock = ManualClock()
         self.peer = FakePeer()
         self.peer.register(self.far)
-        self.peer.register(self.closed, readable=False)
+        self.peer.register(self.closed)
         self.transport = FakeTransport({address("target"): self.peer}, self.clock, Random(seed), faults or Faults())
         self.transport.register(self.near)
         self.link = self.connect()

@@ -115,7 +115,7 @@ def test_port_on_the_numa_node_of_the_pool_is_preferred(node: int, machine: Path
     write(machine, {f"sys/class/infiniband/mlx5_{3 + number}/device/numa_node": str(number) for number in range(2)})
     monkeypatch.setattr(adapters, "find_node_of_page", lambda address: node if address == MEMORY.ctypes.data else None)
     made = Adapters(discover(machine))
-    made.register(0, MEMORY, readable=False)
+    made.register(0, MEMORY)
     with made.toward(ip_address("10.0.1.2")) as way:
         assert way.adapter.port.numa_node == node
 

@@ -73,7 +73,7 @@ def connect(host, monkeypatch):
                     with pytest.raises(TimeoutError), link.trying(way.adapter.port):
                         raise TimeoutError
                 else:
-                    link.add_rail(0, SimpleNamespace(qp=None), way, None, [], peer)
+                    link.add_rail(0, SimpleNamespace(qp=None), way, None, peer)
                     loads[tried[-1]] += 1
         return SimpleNamespace(tried=tried, link=link, adapters=adapters, clock=clock, loads=loads)
 
@@ -207,8 +207,8 @@ class Fabric:
     def _greet(self, sock, hello, *_):
         with self._receiver.accept(read_queue(asdict(hello.queue)), "p") as way:
             self._route = hello.queue.port, str(way.adapter.port)
-            rail = RailInfo(self._describe(way.adapter.port, way.gid), (0, 0, 1), ())
-        return SimpleNamespace(rail=rail, regions=(), addresses=()), []
+            rail = RailInfo(self._describe(way.adapter.port, way.gid), (0, 0, 1))
+        return SimpleNamespace(rail=rail, addresses=())
 
     def _write(self, pair, seconds, *_):
         if not self.reach(*self._route):

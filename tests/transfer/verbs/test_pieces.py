@@ -140,7 +140,7 @@ def test_pieces_cover_exactly_the_ranges_and_one_of_them_holds_any_extent(seed):
 
 
 def test_large_pool_is_registered_and_deregistered_in_pieces(host):
-    host.pool.register(0, POOL, readable=False)
+    host.pool.register(0, POOL)
     for device in host.devices:
         assert merge_ranges(device.list_pieces()) == WHOLE
         assert max(nbytes for _, nbytes in device.list_pieces()) == 1 << 31
@@ -149,7 +149,7 @@ def test_large_pool_is_registered_and_deregistered_in_pieces(host):
 
 
 def test_store_that_has_grown_in_steps_has_no_more_pieces_than_one_that_has_not(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
     assert not any(device.mrs for device in host.devices)
     for nbytes in (1 << 20, 1 << 30, 1 << 32):
         host.pool.extend(0, first_of_each_plane(nbytes))
@@ -159,7 +159,7 @@ def test_store_that_has_grown_in_steps_has_no_more_pieces_than_one_that_has_not(
 
 
 def test_no_device_keeps_new_memory_that_one_has_refused(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
     host.pool.extend(0, first_of_each_plane(PAGE))
     limited = host.devices[1]
     limited.on_register = lambda: len(limited.mrs) < NUM_PLANES + 5 or refuse(errno.ENOMEM)
@@ -169,7 +169,7 @@ def test_no_device_keeps_new_memory_that_one_has_refused(host):
 
 
 def test_store_keeps_growing_when_a_device_is_removed(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
     removed, kept = host.devices
     removed.is_removed = True
     removed.on_register = lambda: refuse(errno.EIO)
@@ -178,7 +178,7 @@ def test_store_keeps_growing_when_a_device_is_removed(host):
 
 
 def test_late_port_registers_a_piece_at_a_time_and_is_used_once_it_has_what_was_added_meanwhile(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
     host.pool.extend(0, [(0, 1 << 34)])
     host.pool.update(host.add_port())
     for count in range(1, 4):
@@ -193,7 +193,7 @@ def test_late_port_registers_a_piece_at_a_time_and_is_used_once_it_has_what_was_
 
 
 def test_handshakes_and_new_ports_do_not_wait_for_a_registration(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
 
     def connect_and_add_port():
         with host.pool.toward(ip_address("10.0.1.2")):
@@ -206,7 +206,7 @@ def test_handshakes_and_new_ports_do_not_wait_for_a_registration(host):
 
 
 def test_closing_ends_a_registration_after_its_current_piece(host):
-    host.pool.register(0, POOL, readable=False, is_sparse=True)
+    host.pool.register(0, POOL, is_sparse=True)
     closer = threading.Thread(target=host.pool.close)
     is_closing = threading.Event()
     host.pool.request_scan = is_closing.set

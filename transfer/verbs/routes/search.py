@@ -16,7 +16,6 @@ from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.errors import KvferryError
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer.protocol.sockets import close_all
 from kvferry.transfer.protocol.wire import Hello, Identity
 from kvferry.transfer.send.connect import dial, greet
 from kvferry.transfer.setup_threads import SURVEYS
@@ -384,8 +383,7 @@ class RouteSearch:
         ):
             self.peer_ip = ip_address(sock.getpeername()[0])
             hello = Hello(self._identity, Path.RDMA, secrets.token_hex(8), 0, (), survey=tuple(survey.requests))
-            welcome, stray = greet(sock, hello, [], self._target, _RESPONSE_SECONDS)
-            close_all(stray)
+            welcome = greet(sock, hello, [], self._target, _RESPONSE_SECONDS)
             self._peer_problem = welcome.port_problem
             self.record_addresses(welcome.addresses)
             results = survey.finish(welcome.survey)

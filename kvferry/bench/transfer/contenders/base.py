@@ -13,7 +13,7 @@ from typing import Protocol
 
 from kvferry.bench.transfer.devices import RdmaPort
 from kvferry.bench.transfer.memory import Region
-from kvferry.bench.transfer.workload import Op, Pages
+from kvferry.bench.transfer.workload import Pages
 from kvferry.types import Path
 
 __all__ = ["Initiator", "Move", "Prepared", "Setup", "Target"]
@@ -63,7 +63,7 @@ class Initiator(Protocol):
     def connect(self, address: bytes) -> None:
         """Connect to the ``address`` that the target's ``listen`` returned."""
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
         """Prepare ``batches`` and invalidate the previous ones. ``number`` is a unique task ID shared by both sides."""
 
     def close(self) -> None:
@@ -79,7 +79,7 @@ class Target(Protocol):
     def listen(self) -> bytes:
         """Start listening for one initiator and return the address."""
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         """Prepare to serve ``batches`` in order, ``turns`` times."""
 
     def step(self) -> None:

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 import kvferry.native._core as _core
 from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
-from kvferry.bench.transfer.workload import Offsets, Op, Pages
+from kvferry.bench.transfer.workload import Offsets, Pages
 
 __all__ = ["CopyInitiator", "CopyTarget", "SocketInitiator", "SocketTarget"]
 
@@ -33,13 +33,13 @@ class CopyInitiator:
     def connect(self, address: bytes) -> None:
         """Do nothing; both regions are already mapped."""
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(op, batch) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+        return Prepared([self._move(batch) for batch in batches])
 
-    def _move(self, op: Op, batch: Pages) -> Move:
+    def _move(self, batch: Pages) -> Move:
         local = self._setup.mine.array
         remote = self._setup.theirs.array
-        ends = (local, remote, batch.local, batch.remote) if op is Op.READ else (remote, local, batch.remote, batch.local)
+        ends = (remote, local, batch.remote, batch.local)
         threads = self._threads
         streamed = self._streamed
 
@@ -60,7 +60,7 @@ class CopyTarget:
     def listen(self) -> bytes:
         return b""
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         pass
 
     def step(self) -> None:
@@ -90,7 +90,7 @@ class _Streams:
 
 
 class SocketInitiator:
-    """The initiator of the socket baseline. Its only framing is one byte that requests a read or acknowledges a write."""
+    """The initiator of the socket baseline. Its only framing is one byte that acknowledges a write."""
 
     def __init__(self, setup: Setup) -> None:
         self._streams = _Streams(setup)
@@ -103,19 +103,18 @@ class SocketInitiator:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._streams.sockets.append(stream)
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(op, self._streams.parts(batch.local, batch.lengths)) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+        return Prepared([self._move(self._streams.parts(batch.local, batch.lengths)) for batch in batches])
 
-    def _move(self, op: Op, parts: list[tuple[Offsets, Offsets]]) -> Move:
+    def _move(self, parts: list[tuple[Offsets, Offsets]]) -> Move:
         memory = self._streams.setup.mine.array
-        transfer = _read if op is Op.READ else _write
 
         def move() -> None:
             pending = [
-                self._streams.threads.submit(transfer, stream, memory, *part)
+                self._streams.threads.submit(_write, stream, memory, *part)
                 for stream, part in zip(self._streams.sockets[1:], parts[1:], strict=False)
             ]
-            transfer(self._streams.sockets[0], memory, *parts[0])
+            _write(self._streams.sockets[0], memory, *parts[0])
             for part in pending:
                 part.result()
 
@@ -138,7 +137,7 @@ class SocketTarget:
     def listen(self) -> bytes:
         return _PORT.pack(self._listener.getsockname()[1])
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         while len(self._streams.sockets) < self._streams.setup.streams:
             stream, _ = self._listener.accept()
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -147,21 +146,16 @@ class SocketTarget:
             done.result(30)
         parts = [self._streams.parts(batch.remote, batch.lengths) for batch in batches]
         self._busy = [
-            self._streams.threads.submit(self._serve, stream, op, [batch[index] for batch in parts if index < len(batch)], turns)
+            self._streams.threads.submit(self._serve, stream, [batch[index] for batch in parts if index < len(batch)], turns)
             for index, stream in enumerate(self._streams.sockets)
         ]
 
-    def _serve(self, stream: socket.socket, op: Op, parts: list[tuple[Offsets, Offsets]], turns: int) -> None:
+    def _serve(self, stream: socket.socket, parts: list[tuple[Offsets, Offsets]], turns: int) -> None:
         memory = self._streams.setup.mine.array
         for turn in range(turns * len(parts)):
             part = parts[turn % len(parts)]
-            if op is Op.READ:
-                if not stream.recv(1):
-                    return
-                _core.limit_send(stream.fileno(), memory, *part)
-            else:
-                _core.limit_receive(stream.fileno(), memory, *part)
-                stream.sendall(b"!")
+            _core.limit_receive(stream.fileno(), memory, *part)
+            stream.sendall(b"!")
 
     def step(self) -> None:
         """Do nothing; the stream threads serve requests."""
@@ -169,11 +163,6 @@ class SocketTarget:
     def close(self) -> None:
         self._streams.close()
         self._listener.close()
-
-
-def _read(stream: socket.socket, memory: npt.NDArray[np.uint8], offsets: Offsets, lengths: Offsets) -> None:
-    stream.sendall(b"?")
-    _core.limit_receive(stream.fileno(), memory, offsets, lengths)
 
 
 def _write(stream: socket.socket, memory: npt.NDArray[np.uint8], offsets: Offsets, lengths: Offsets) -> None:

@@ -18,8 +18,8 @@ import numpy as np
 
 from kvferry.bench.transfer.contenders.base import Prepared, Setup
 from kvferry.bench.transfer.contenders.rails import Rails
-from kvferry.bench.transfer.workload import Op, Pages
-from kvferry.transfer.native import Endpoint, Link, Status, create_ring
+from kvferry.bench.transfer.workload import Pages
+from kvferry.transfer.native import Endpoint, Link, Status, Verb, create_ring
 from kvferry.transfer.native.verbs import connect_verbs
 from kvferry.transfer.protocol.sockets import parse_host_port, set_options
 from kvferry.types import Path
@@ -29,7 +29,6 @@ __all__ = ["KvferryInitiator", "KvferryTarget"]
 _NUMBER = struct.Struct("<Q")
 _EPOCH = 1
 _TAG = bytes(16)
-_CODES = {Op.READ: 0, Op.WRITE: 1}
 _HANDOFF = 0
 _REGION = 0
 _MAPPED = 0
@@ -69,8 +68,7 @@ class KvferryInitiator:
             stream.connect(path)
             socket.send_fds(stream, [_NUMBER.pack(os.getpid())], list(ring))
             stream.recv(_NUMBER.size, socket.MSG_WAITALL)
-            memories = [_describe_remote_memory(self._setup, self._setup.target_pid)]
-            self._link = self._endpoint.connect_shm(stream.fileno(), *ring, memories)
+            self._link = self._endpoint.connect_shm(stream.fileno(), *ring)
         for fd in ring:
             os.close(fd)
 
@@ -90,8 +88,8 @@ class KvferryInitiator:
                 (link,) = _NUMBER.unpack(stream.recv(_NUMBER.size, socket.MSG_WAITALL))
                 self._link.add_stream(stream.fileno())
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
-        prepared = [_Batch(_CODES[op], number, batch) for batch in batches]
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+        prepared = [_Batch(Verb.WRITE, number, batch) for batch in batches]
         return Prepared(
             [functools.partial(self._move, batch) for batch in prepared], functools.partial(self._run_concurrently, prepared)
         )
@@ -206,14 +204,13 @@ class KvferryTarget:
         while not self._closed:
             self._endpoint.events(1.0)
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         if self._window:
             self._endpoint.close_window(self._window)
             self._window = 0
-        if op is Op.WRITE:
-            offsets, lengths = (np.concatenate(arrays) for arrays in zip(*((b.remote, b.lengths) for b in batches), strict=True))
-            self._endpoint.open_window(number, _EPOCH, _REGION, offsets, lengths)
-            self._window = number
+        offsets, lengths = (np.concatenate(arrays) for arrays in zip(*((b.remote, b.lengths) for b in batches), strict=True))
+        self._endpoint.open_window(number, _EPOCH, _REGION, offsets, lengths)
+        self._window = number
 
     def step(self) -> None:
         """Do nothing; the endpoint's threads serve requests."""
@@ -233,6 +230,6 @@ def _dial(address: bytes) -> socket.socket:
     return stream
 
 
-def _describe_remote_memory(setup: Setup, pid: int) -> tuple[int, int, int, int, int, bool]:
-    """Describe the remote region, a sealed memfd, as (kind, file descriptor, PID, remote address, size, readable)."""
-    return (_MAPPED, setup.theirs.fd, pid, 0, setup.theirs.size, True)
+def _describe_remote_memory(setup: Setup, pid: int) -> tuple[int, int, int, int, int]:
+    """Describe the remote region, a sealed memfd, as (kind, file descriptor, PID, remote address, size)."""
+    return (_MAPPED, setup.theirs.fd, pid, 0, setup.theirs.size)

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
 from kvferry.bench.transfer.memory import Region
-from kvferry.bench.transfer.workload import Op, Pages
+from kvferry.bench.transfer.workload import Pages
 from kvferry.common.options import set_foreign_variables
 
 __all__ = ["MooncakeInitiator", "MooncakeTarget"]
@@ -43,11 +43,11 @@ class MooncakeInitiator:
         self._remote_address = int.from_bytes(address[:_HEADER_BYTES], "little")
         self._name = address[_HEADER_BYTES:].decode()
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(op, batch) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+        return Prepared([self._move(batch) for batch in batches])
 
-    def _move(self, op: Op, batch: Pages) -> Move:
-        call = self._engine.batch_transfer_sync_read if op is Op.READ else self._engine.batch_transfer_sync_write
+    def _move(self, batch: Pages) -> Move:
+        call = self._engine.batch_transfer_sync_write
         local = (batch.local + self._local_address).tolist()
         remote = (batch.remote + self._remote_address).tolist()
         lengths = batch.lengths.tolist()
@@ -86,7 +86,7 @@ class MooncakeTarget:
         name = f"127.0.0.1:{self._engine.get_rpc_port()}"
         return self._address.to_bytes(_HEADER_BYTES, "little") + name.encode()
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         """Do nothing; the whole region is already registered."""
 
     def step(self) -> None:

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from kvferry.bench.transfer.contenders.base import Prepared, Setup
 from kvferry.bench.transfer.memory import Region
-from kvferry.bench.transfer.workload import Offsets, Op, Pages
+from kvferry.bench.transfer.workload import Offsets, Pages
 from kvferry.common.options import set_foreign_variables
 from kvferry.types import Path
 
@@ -86,7 +86,6 @@ class _Agent:
 class _DescriptorLists:
     """The prepared NIXL descriptor lists of one batch."""
 
-    op: str
     local: Any
     remote: Any
     indices: npt.NDArray[np.int32]
@@ -111,22 +110,22 @@ class NixlInitiator:
         self._nixl.add_remote_agent(address[_HEADER_BYTES:])
         self._nixl.make_connection(_TARGET)
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages]) -> Prepared:
+    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
         self._release()
-        self._prepared = [self._prepare_lists(op, batch) for batch in batches]
+        self._prepared = [self._prepare_lists(batch) for batch in batches]
         return Prepared([functools.partial(self._move, lists) for lists in self._prepared], self._run_concurrently)
 
-    def _prepare_lists(self, op: Op, batch: Pages) -> _DescriptorLists:
+    def _prepare_lists(self, batch: Pages) -> _DescriptorLists:
         local = self._nixl.prep_xfer_dlist(
             "NIXL_INIT_AGENT", _build_descriptors(self._local_address, batch.local, batch.lengths), "DRAM"
         )
         remote = self._nixl.prep_xfer_dlist(
             _TARGET, _build_descriptors(self._remote_address, batch.remote, batch.lengths), "DRAM"
         )
-        return _DescriptorLists(op.name, local, remote, np.arange(len(batch.lengths), dtype=np.int32))
+        return _DescriptorLists(local, remote, np.arange(len(batch.lengths), dtype=np.int32))
 
     def _request(self, lists: _DescriptorLists) -> Any:
-        return self._nixl.make_prepped_xfer(lists.op, lists.local, lists.indices, lists.remote, lists.indices)
+        return self._nixl.make_prepped_xfer("WRITE", lists.local, lists.indices, lists.remote, lists.indices)
 
     def _move(self, lists: _DescriptorLists) -> None:
         nixl = self._nixl
@@ -184,7 +183,7 @@ class NixlTarget:
         metadata: bytes = self._agent.nixl.get_agent_metadata()
         return self._address.to_bytes(_HEADER_BYTES, "little") + metadata
 
-    def prepare(self, number: int, op: Op, batches: Sequence[Pages], turns: int) -> None:
+    def prepare(self, number: int, batches: Sequence[Pages], turns: int) -> None:
         """Do nothing; the whole region is already registered."""
 
     def step(self) -> None:

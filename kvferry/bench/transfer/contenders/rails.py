@@ -24,9 +24,8 @@ class Rails:
     """One side's RDMA rails, with ``memory`` registered on the port ``end``. The queue pairs live as long as this object."""
 
     def __init__(self, end: RdmaPort, memory: Region) -> None:
-        self._size = memory.size
         self._adapters = Adapters([end.port])
-        self._adapters.register(0, memory.array, readable=True)
+        self._adapters.register(0, memory.array)
         self._resources: list[Queue | ServedRail] = []
 
     @staticmethod
@@ -44,9 +43,8 @@ class Rails:
             info: RailInfo
             number, info = channel.recv()
             queue.connect(info.queue, route.gid)
-            remote = [(address, self._size, key, True) for address, key in info.keys]
             link.set_limits(route.adapter.port.settings.max_rail_bytes, route.adapter.port.settings.chain_length)
-            link.add_rail(stream.fileno(), queue.qp, [region.mr.lkey for region in route.regions if region], info.mailbox, remote)
+            link.add_rail(stream.fileno(), queue.qp, [region.mr.lkey for region in route.regions if region], info.mailbox)
         return int(number)
 
     def serve(self, endpoint: Endpoint, stream: socket.socket) -> None:
