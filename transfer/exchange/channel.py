@@ -290,16 +290,11 @@ def _escape(value: Any) -> Any:
 def _encode_error(value: object) -> object:
     if not isinstance(value, KvferryError):
         raise NotImplementedError(f"cannot encode {type(value).__name__}")
-    # Invalid characters are replaced, because escaping them could exceed the length that the peer accepts.
-    fields = error_fields(value)
-    return fields | {name: each.encode(errors="replace").decode() for name, each in fields.items() if isinstance(each, str)}
+    return error_fields(value)
 
 
 def _decode_error(_: type, value: object) -> KvferryError:
-    try:
-        return read_error(value)
-    except KeyError as error:
-        raise ValueError(f"an error lacks the field {error}") from None
+    return read_error(value)
 
 
 @cache

@@ -15,6 +15,7 @@ TLS records are read one at a time, so that the bytes and file descriptors that 
 from __future__ import annotations
 
 import contextlib
+import json
 import socket
 import ssl
 import struct
@@ -26,10 +27,9 @@ from kvferry.errors import PermissionDeniedError, ProtocolError
 from kvferry.security import PeerRole
 from kvferry.security.credentials import Bundle, describe_tls_error
 from kvferry.security.roles import Principal
-from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.protocol.sockets import receive_into, send_all
 from kvferry.transfer.protocol.steps import Steps, Wait, run_blocking
-from kvferry.transfer.protocol.wire import error_fields, read_error
+from kvferry.transfer.protocol.wire import error_fields, read_error, validate
 
 __all__ = ["MIXED_HINT", "Cipher", "authenticate_client", "authenticate_client_in_steps", "authenticate_server"]
 
@@ -143,10 +143,12 @@ class _Session:
         return Principal.from_certificate(self._tls.getpeercert() or {})
 
     def send(self, fields: dict[str, Any]) -> Steps[None]:
-        yield from self._run(lambda: self._tls.write(checked.dump(fields)))
+        yield from self._run(lambda: self._tls.write(json.dumps(fields).encode()))
 
     def receive(self) -> Steps[dict[str, Any]]:
-        return checked.load((yield from self._run(lambda: self._tls.read(_MAX_RECORD_BYTES))))
+        record = yield from self._run(lambda: self._tls.read(_MAX_RECORD_BYTES))
+        fields: dict[str, Any] = validate(json.loads(record), dict)
+        return fields
 
     def end(self, keeps_tls: bool) -> Steps[Cipher | None]:
         """Finish authentication, and return the TLS session if ``keeps_tls`` asks for later traffic to be encrypted too.

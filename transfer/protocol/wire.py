@@ -27,15 +27,17 @@ Any change that the peer must understand, such as to layout fields, fingerprint 
 
 from __future__ import annotations
 
+import dataclasses
 import json
-import re
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeAlias
 
+import msgspec
 import xxhash
+from msgspec import Meta, Struct
 
 from kvferry.errors import (
     ChecksumMismatchError,
@@ -50,7 +52,6 @@ from kvferry.errors import (
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums
-from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.verbs.address import MAX_ADDRESSES, MAX_TRIALS, PortAddress, PortGid, QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 
@@ -96,15 +97,16 @@ _SCOPE = struct.Struct("<QI")
 _BLOCK = struct.Struct("<Q")
 _MAX_JSON_BYTES = 64 << 10
 _MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
+_MAX_NAME = 256
 _MAX_TRIAL_TEXT = 160
 _MAX_SLOTS = 1 << 16
 _DEVICE = ".device"
-_LINK_ID = re.compile(r"[0-9a-f]{16}")
-_GID = re.compile(r"[0-9a-f]{4}(:[0-9a-f]{4}){7}")
-_MTUS = (256, 512, 1024, 2048, 4096)
-_QUEUE_LIMITS = {"qp_number": 1 << 24, "packet_sequence": 1 << 24, "lid": 1 << 16, "mtu": 1 << 16, "reads": 1 << 8}
+_TRIAL_QUEUE_FIELDS = ("qp_number", "packet_sequence", "gid", "lid", "mtu", "reads")
 
-T = TypeVar("T")
+Address: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Rkey: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 32)]
+Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=_MAX_NAME)]
+_Text: TypeAlias = Annotated[str, Meta(max_length=_MAX_TEXT)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,9 +138,9 @@ class RegionInfo:
         address: Virtual address, used only for ``RegionKind.PROCESS``.
     """
 
-    size: int
+    size: Address
     kind: RegionKind
-    address: int
+    address: Address
 
     @property
     def has_descriptor(self) -> bool:
@@ -155,7 +157,7 @@ class RailInfo:
     """
 
     queue: QueueAddress
-    mailbox: tuple[int, int, int]
+    mailbox: tuple[Address, Rkey, Annotated[int, Meta(ge=1, le=_MAX_SLOTS)]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,8 +176,8 @@ class TrialTarget:
     """The target's queue pair for testing one RDMA route, and the address and rkey of a page to write."""
 
     queue: QueueAddress
-    address: int
-    key: int
+    address: Address
+    key: Rkey
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,13 +201,13 @@ class Hello:
 
     identity: Identity
     path: Path
-    link: str
-    stream: int
-    regions: tuple[RegionInfo, ...]
+    link: Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
+    stream: Annotated[int, Meta(ge=0, lt=1 << 16)]
+    regions: Annotated[tuple[RegionInfo, ...], Meta(max_length=MAX_REGIONS)]
     queue: QueueAddress | None = None
     checksums: bool = True
     target: str = ""
-    survey: tuple[TrialRequest, ...] | None = None
+    survey: Annotated[tuple[TrialRequest, ...], Meta(max_length=MAX_TRIALS)] | None = None
     is_extra: bool = False
 
 
@@ -223,9 +225,9 @@ class Welcome:
 
     identity: Identity
     rail: RailInfo | None = None
-    addresses: tuple[PortAddress, ...] = ()
-    survey: tuple[TrialTarget | str, ...] = ()
-    port_problem: str = ""
+    addresses: Annotated[tuple[PortAddress, ...], Meta(max_length=MAX_ADDRESSES)] = ()
+    survey: Annotated[tuple[TrialTarget | _Text, ...], Meta(max_length=MAX_TRIALS)] = ()
+    port_problem: _Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,10 +268,31 @@ class Checksums:
 class StartTls:
     """The first frame under mTLS. A TLS handshake with the node ``target`` follows immediately."""
 
-    target: str
+    target: Name
 
 
 Frame = Hello | Welcome | Refuse | Fail | Checksums | StartTls
+
+
+class _Identity(Struct):
+    """An :class:`Identity` on the wire. Its layout and fingerprint have their own parsers, because keys depend on their JSON."""
+
+    node: Name
+    incarnation: Name
+    layout: dict[str, Any]
+    fingerprint: dict[str, Any]
+
+
+class _Error(Struct, omit_defaults=True):
+    reason: Name
+    what: _Text = ""
+    why: _Text = ""
+    hint: _Text = ""
+    field: _Text = ""
+    stage: _Text = ""
+    peer: _Text = ""
+    path: Path | None = None
+    elapsed: Annotated[float, Meta(ge=0, lt=1e9)] | None = None
 
 
 class _FrameType(IntEnum):
@@ -385,7 +408,7 @@ def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
         raise ChecksumMismatchError(f"a {kind.name} frame was damaged in transit")
     try:
         return _READERS[kind](content)
-    except (ValueError, KeyError, TypeError, struct.error, RecursionError) as error:
+    except (ValueError, KeyError, TypeError, msgspec.DecodeError, struct.error, RecursionError) as error:
         raise ProtocolError(f"malformed {kind.name} frame", why=f"{type(error).__name__}: {error}"[:_MAX_TEXT]) from None
 
 
@@ -393,37 +416,44 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
     match frame:
         case Checksums(grant, epoch, values):
             return _encode_checksums(grant, epoch, values, values.first_block if isinstance(values, PlacedChecksums) else None)
-        case Hello(identity, path, link, stream, regions, queue, checksums, target):
-            request: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
-            request["checksums"] = checksums
-            if target:
-                request["target"] = target
-            if queue is not None:
-                request["queue"] = asdict(queue)
-            if frame.survey is not None:
-                request["survey"] = [[_trial_queue_fields(each.queue), each.destination] for each in frame.survey]
-            if frame.is_extra:
-                request["extra"] = True
-            return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
-        case Welcome(identity, rail):
-            response: dict[str, Any] = {}
-            if rail is not None:
-                response["rail"] = asdict(rail)
-            response["addresses"] = frame.addresses
-            response["survey"] = [_trial_target_fields(each) for each in frame.survey]
-            response["port_problem"] = frame.port_problem[:_MAX_TEXT]
-            return _FrameType.WELCOME, checked.dump({**_identity_fields(identity), **response})
-        case Refuse(identity, error):
-            return _FrameType.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
+        case Hello():
+            requests = frame.survey and [_trial_fields(each) for each in frame.survey]
+            return _FrameType.HELLO, _encode_handshake(frame, survey=requests)
+        case Welcome():
+            targets = [_cut(each, _MAX_TRIAL_TEXT) if isinstance(each, str) else _trial_fields(each) for each in frame.survey]
+            return _FrameType.WELCOME, _encode_handshake(frame, survey=targets, port_problem=_cut(frame.port_problem))
+        case Refuse():
+            return _FrameType.REFUSE, _encode_handshake(frame, error=error_fields(frame.error))
         case Fail(grant, epoch, error):
-            return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
-        case StartTls(target):
-            return _FrameType.STARTTLS, checked.dump({"target": target})
+            return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + msgspec.json.encode(error_fields(error))
+        case StartTls():
+            return _FrameType.STARTTLS, msgspec.json.encode(frame)
+
+
+def _encode_handshake(frame: Hello | Welcome | Refuse, **converted: object) -> bytes:
+    """Encode a frame's fields as one JSON object. ``converted`` replaces those that have another form on the wire."""
+    address = frame.identity.address
+    layout = json.loads(frame.identity.layout.to_json())
+    fingerprint = json.loads(frame.identity.fingerprint.to_json())
+    body = {field.name: getattr(frame, field.name) for field in dataclasses.fields(frame)}
+    body["identity"] = _Identity(address.node, address.incarnation, layout, fingerprint)
+    return msgspec.json.encode(body | converted)
+
+
+def _trial_fields(trial: TrialRequest | TrialTarget) -> dict[str, Any]:
+    """Leave out the optional fields of a test's queue pair, so that a whole round of tests fits in one message."""
+    queue = {name: getattr(trial.queue, name) for name in _TRIAL_QUEUE_FIELDS}
+    return asdict(trial) | {"queue": queue}
+
+
+def _cut(text: str | None, max_length: int = _MAX_TEXT) -> str:
+    """Shorten a text, and replace the characters that UTF-8 cannot encode."""
+    return (text or "")[:max_length].encode(errors="replace").decode()
 
 
 def _read_fail(body: bytes) -> Fail:
     grant, epoch = _SCOPE.unpack_from(body)
-    return Fail(GrantId(grant), Epoch(epoch), read_error(checked.load(body[_SCOPE.size :])))
+    return Fail(GrantId(grant), Epoch(epoch), read_error(msgspec.json.decode(body[_SCOPE.size :])))
 
 
 def _read_checksums(body: bytes) -> Checksums:
@@ -443,87 +473,32 @@ def _unpack_checksums(data: bytes) -> tuple[int, ...]:
     return struct.unpack(f"<{len(data) // 8}Q", data)
 
 
+def _read_handshake(body: bytes) -> dict[str, Any]:
+    fields = msgspec.json.decode(body, type=dict[str, Any])
+    fields["identity"] = _read_identity(msgspec.convert(fields["identity"], _Identity))
+    return fields
+
+
 def _read_refuse(body: bytes) -> Refuse:
-    fields = checked.load(body)
-    return Refuse(_read_identity(fields), read_error(fields["error"]))
+    fields = _read_handshake(body)
+    return Refuse(fields["identity"], read_error(fields["error"]))
 
 
 def _read_hello(body: bytes) -> Hello:
-    fields = checked.load(body)
-    link = fields["link"]
-    if not isinstance(link, str) or not _LINK_ID.fullmatch(link):
-        raise ValueError("the link ID must be 16 hex digits")
-    stream = checked.number(fields["stream"], 1 << 16)
-    queue = read_queue(fields["queue"]) if "queue" in fields else None
-    regions = _read_regions(fields["regions"])
-    checksums = checked.flag(fields.get("checksums", False))
-    if not isinstance(target := fields.get("target", ""), str):
-        raise ValueError("the target must be a node name")
-    survey = _read_list(fields["survey"], MAX_TRIALS, _read_trial_request) if "survey" in fields else None
-    is_extra = checked.flag(fields.get("extra", False))
-    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target, survey, is_extra)
+    hello = msgspec.convert(_read_handshake(body), Hello)
+    if any(region.address + region.size >= 1 << 63 for region in hello.regions):
+        raise ValueError("a region extends beyond the address space")
+    return hello
 
 
 def _read_welcome(body: bytes) -> Welcome:
-    fields = checked.load(body)
-    rail = _read_rail(fields["rail"]) if "rail" in fields else None
-    return Welcome(
-        _read_identity(fields),
-        rail,
-        _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address),
-        _read_list(fields.get("survey", []), MAX_TRIALS, _read_trial_target),
-        _read_cause(fields.get("port_problem", "")),
-    )
+    return msgspec.convert(_read_handshake(body), Welcome)
 
 
-def _trial_queue_fields(queue: QueueAddress) -> dict[str, Any]:
-    """Serialize a queue pair's address for an RDMA connection test.
-
-    Optional fields are left out, so that the addresses for a whole round of tests fit in one message.
-    """
-    return {name: getattr(queue, name) for name in ("gid", *_QUEUE_LIMITS)}
-
-
-def _trial_target_fields(target: TrialTarget | str) -> Any:
-    if isinstance(target, str):
-        return target[:_MAX_TRIAL_TEXT]
-    return [_trial_queue_fields(target.queue), [target.address, target.key]]
-
-
-def _read_list(value: Any, max_length: int, read: Callable[[Any], T]) -> tuple[T, ...]:
-    if not isinstance(value, list | tuple) or len(value) > max_length:
-        raise ValueError(f"expected a list of at most {max_length} entries")
-    return tuple(map(read, value))
-
-
-def _read_port_gid(value: Any) -> PortGid:
-    port, gid = value
-    if not _GID.fullmatch(checked.name(gid)):
-        raise ValueError("a GID must be eight groups of four hex digits")
-    return PortGid(checked.name(port), gid)
-
-
-def _read_port_address(value: Any) -> PortAddress:
-    *key, is_infiniband, mtu = value
-    return PortAddress(*_read_port_gid(key), checked.flag(is_infiniband), checked.number(mtu, 1 << 16))
-
-
-def _read_trial_request(value: Any) -> TrialRequest:
-    queue, destination = value
-    return TrialRequest(read_queue(queue), _read_port_gid(destination))
-
-
-def _read_trial_target(value: Any) -> TrialTarget | str:
-    if isinstance(value, str):
-        return _read_cause(value)
-    queue, page = value
-    return TrialTarget(read_queue(queue), *checked.numbers(page, 2))
-
-
-def _read_cause(value: Any) -> str:
-    if not isinstance(value, str) or len(value) > _MAX_TEXT:
-        raise ValueError(f"a cause must be a string of at most {_MAX_TEXT} characters")
-    return value.encode(errors="replace").decode()
+def _read_start_tls(body: bytes) -> StartTls:
+    frame = msgspec.json.decode(body, type=StartTls)
+    _require_printable(frame.target)
+    return frame
 
 
 _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
@@ -533,116 +508,63 @@ _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
     _FrameType.FAIL: _read_fail,
     _FrameType.CHECKSUMS: _read_checksums,
     _FrameType.CHECKSUMS_AT: _read_checksums_at,
-    _FrameType.STARTTLS: lambda body: StartTls(checked.name(checked.load(body)["target"])),
+    _FrameType.STARTTLS: _read_start_tls,
 }
 
 
-def _identity_fields(identity: Identity) -> dict[str, Any]:
-    return {
-        "node": identity.address.node,
-        "incarnation": identity.address.incarnation,
-        "layout": json.loads(identity.layout.to_json()),
-        "fingerprint": json.loads(identity.fingerprint.to_json()),
-    }
+def _require_printable(name: str) -> None:
+    if not name.isprintable():
+        raise ValueError("a name must be printable")
 
 
-def _read_identity(fields: dict[str, Any]) -> Identity:
+def _read_identity(fields: _Identity) -> Identity:
     """Parse a peer's address, KV layout and model fingerprint. Unknown fields of the latter two are an error.
 
     Such a field may change the meaning of the KV, so it cannot be ignored here as it is in the directory service's entries.
     """
-    layout = Layout.from_json(json.dumps(checked.mapping(fields["layout"])))
-    fingerprint = Fingerprint.from_json(json.dumps(checked.mapping(fields["fingerprint"])))
-    if [json.loads(each.to_json()) for each in (layout, fingerprint)] != [fields["layout"], fields["fingerprint"]]:
+    layout = Layout.from_json(json.dumps(fields.layout))
+    fingerprint = Fingerprint.from_json(json.dumps(fields.fingerprint))
+    if [json.loads(each.to_json()) for each in (layout, fingerprint)] != [fields.layout, fields.fingerprint]:
         raise ValueError("the peer's layout or fingerprint fields differ from those of this release")
-    address = NodeAddress(NodeId(checked.name(fields["node"])), Incarnation(checked.name(fields["incarnation"])))
-    return Identity(address, layout, fingerprint)
+    _require_printable(fields.node + fields.incarnation)
+    return Identity(NodeAddress(NodeId(fields.node), Incarnation(fields.incarnation)), layout, fingerprint)
 
 
-def _region_fields(regions: tuple[RegionInfo, ...]) -> list[list[int | bool]]:
-    return [[region.size, region.kind.value, region.address] for region in regions]
+def validate(value: object, kind: Any) -> Any:
+    """Convert a peer's parsed JSON to the type ``kind``. Raises ValueError if it does not fit."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
 
 
-def _read_regions(value: Any) -> tuple[RegionInfo, ...]:
-    if not isinstance(value, list) or len(value) > MAX_REGIONS:
-        raise ValueError(f"regions must be a list of at most {MAX_REGIONS} entries")
-    return tuple(_read_region(each) for each in value)
-
-
-def _read_region(value: Any) -> RegionInfo:
-    if not isinstance(value, list) or len(value) != 3:
-        raise ValueError("a region must be [size, kind, address]")
-    size = checked.number(value[0], 1 << 63)
-    kind = checked.number(value[1], 1 << 8)
-    address = checked.number(value[2], 1 << 63)
-    if address + size >= 1 << 63:
-        raise ValueError("a region extends beyond the address space")
-    return RegionInfo(size, RegionKind(kind), address)
-
-
-def read_queue(value: Any) -> QueueAddress:
-    """Parse a peer's queue pair address from a JSON object. Raises ValueError, KeyError or TypeError if it is invalid."""
-    fields = checked.mapping(value)
-    numbers = {name: checked.number(fields[name], limit) for name, limit in _QUEUE_LIMITS.items()}
-    if not _GID.fullmatch(checked.name(fields["gid"])) or numbers["mtu"] not in _MTUS:
-        raise ValueError(f"a queue pair needs a GID of eight groups of four hex digits and an MTU in {_MTUS}")
-    return QueueAddress(
-        gid=fields["gid"],
-        **numbers,
-        port="" if fields.get("port", "") == "" else checked.name(fields["port"]),
-        mbps=checked.number(fields.get("mbps", 0), 1 << 32),
-        num_failures=checked.number(fields.get("num_failures", 0), 1 << 16),
-        num_link_failures=checked.number(fields.get("num_link_failures", 0), 1 << 16),
-        is_only_layer=checked.flag(fields.get("is_only_layer", False)),
-        keeps_rail=checked.flag(fields.get("keeps_rail", False)),
-        excluded=_read_list(fields.get("excluded", []), MAX_ADDRESSES, _read_port_gid),
-    )
-
-
-def _read_rail(value: Any) -> RailInfo:
-    fields = checked.mapping(value)
-    address, key, slots = checked.numbers(fields["mailbox"], 3)
-    if not 0 < slots <= _MAX_SLOTS:
-        raise ValueError(f"a rail must have 1 to {_MAX_SLOTS} slots")
-    return RailInfo(read_queue(fields["queue"]), (address, key, slots))
+def read_queue(value: object) -> QueueAddress:
+    """Parse a peer's queue pair address from a JSON object. Raises ValueError if it is invalid."""
+    queue: QueueAddress = validate(value, QueueAddress)
+    return queue
 
 
 def error_fields(error: KvferryError) -> dict[str, Any]:
     """Convert an error to a JSON object for :func:`read_error`, truncating long text fields."""
     where = error.where
-    fields = {
-        "reason": error.reason.value,
-        "what": error.what[:_MAX_TEXT],
-        "why": error.why[:_MAX_TEXT],
-        "hint": error.hint[:_MAX_TEXT],
-        "field": error.field and error.field[: checked.MAX_NAME],
-        "stage": where.stage and where.stage.value,
-        "peer": where.peer and where.peer[: checked.MAX_NAME],
-        "path": where.path and where.path.value,
-        "elapsed": where.elapsed,
-    }
-    return {name: value for name, value in fields.items() if value}
-
-
-def read_error(value: Any) -> KvferryError:
-    """Reconstruct a peer's error from a JSON object. Raises ValueError, KeyError or TypeError if it is invalid."""
-    fields = checked.mapping(value)
-
-    def read_text(name: str) -> str:
-        found = fields.get(name, "")
-        if not isinstance(found, str) or len(found) > _MAX_TEXT:
-            raise ValueError(f"field {name} of an error must be a string of at most {_MAX_TEXT} characters")
-        return found.encode(errors="replace").decode()
-
-    def read_optional(name: str, kind: Callable[[Any], T]) -> T | None:
-        return kind(fields[name]) if name in fields else None
-
-    where = Where(
-        read_optional("stage", read_stage),
-        read_text("peer") or None,
-        read_optional("path", Path),
-        read_optional("elapsed", checked.seconds),
+    message = _Error(
+        reason=error.reason.value,
+        what=_cut(error.what),
+        why=_cut(error.why),
+        hint=_cut(error.hint),
+        field=_cut(error.field, _MAX_NAME),
+        stage=where.stage.value if where.stage else "",
+        peer=_cut(where.peer, _MAX_NAME),
+        path=where.path,
+        elapsed=where.elapsed or None,
     )
-    return error_class(read_reason(checked.name(fields["reason"])))(
-        read_text("what"), where=where, why=read_text("why"), hint=read_text("hint"), field=read_text("field") or None
-    )
+    fields: dict[str, Any] = msgspec.to_builtins(message)
+    return fields
+
+
+def read_error(value: object) -> KvferryError:
+    """Reconstruct a peer's error from a JSON object. Raises ValueError if it is invalid."""
+    error: _Error = validate(value, _Error)
+    where = Where(read_stage(error.stage), _cut(error.peer) or None, error.path, error.elapsed)
+    create = error_class(read_reason(error.reason))
+    return create(_cut(error.what), where=where, why=_cut(error.why), hint=_cut(error.hint), field=_cut(error.field) or None)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from ipaddress import IPv6Address
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple, TypeAlias
+
+from msgspec import Meta
 
 from kvferry.transfer.verbs.device import IPAddress, LinkLayer
 
@@ -15,12 +17,22 @@ MAX_ADDRESSES = 128
 MAX_TRIALS = 128
 """The maximum number of routes (pairs of a local and a remote RDMA address) that one handshake asks a peer to test."""
 
+# The limits that a peer's values must meet.
+_Port: TypeAlias = Annotated[str, Meta(max_length=256, pattern=r"\A[ -~]*\Z")]
+_Gid: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{4}(:[0-9a-f]{4}){7}\Z")]
+_Uint16: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 16)]
+_Uint24: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 24)]
+if TYPE_CHECKING:
+    _Mtu: TypeAlias = int
+else:
+    _Mtu = Literal[256, 512, 1024, 2048, 4096]
+
 
 class PortGid(NamedTuple):
     """One end of an RDMA route: a port's name, such as ``mlx5_0/1``, and a GID as eight groups of four hex digits."""
 
-    port: str
-    gid: str
+    port: _Port
+    gid: _Gid
 
     def __str__(self) -> str:
         return f"{self.port} ({_parse_gid(self.gid)})"
@@ -29,10 +41,10 @@ class PortGid(NamedTuple):
 class PortAddress(NamedTuple):
     """An RDMA port and GID at which a KV pool accepts queue pair connections, with the port's link layer and MTU in bytes."""
 
-    port: str
-    gid: str
+    port: _Port
+    gid: _Gid
     is_infiniband: bool
-    mtu: int
+    mtu: _Uint16
 
     @property
     def key(self) -> PortGid:
@@ -71,19 +83,19 @@ class QueueAddress:
             them.
     """
 
-    qp_number: int
-    packet_sequence: int
-    gid: str
-    lid: int
-    mtu: int
-    reads: int
-    port: str = ""
-    mbps: int = 0
-    num_failures: int = 0
-    num_link_failures: int = 0
+    qp_number: _Uint24
+    packet_sequence: _Uint24
+    gid: _Gid
+    lid: _Uint16
+    mtu: _Mtu
+    reads: Annotated[int, Meta(ge=0, lt=1 << 8)]
+    port: _Port = ""
+    mbps: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    num_failures: _Uint16 = 0
+    num_link_failures: _Uint16 = 0
     is_only_layer: bool = False
     keeps_rail: bool = False
-    excluded: tuple[PortGid, ...] = ()
+    excluded: Annotated[tuple[PortGid, ...], Meta(max_length=MAX_ADDRESSES)] = ()
 
     @property
     def key(self) -> PortGid:

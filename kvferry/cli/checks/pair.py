@@ -8,7 +8,9 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from kvferry import security
 from kvferry.cli.checks.device_paths.check import DevicePathCheck
@@ -16,9 +18,8 @@ from kvferry.cli.checks.peer_protocol import PartFailedError, Talk, meet
 from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import PeerError, PeerUnavailableError, PermissionDeniedError, ProtocolError, VersionMismatchError
-from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.protocol.authentication import MIXED_HINT
-from kvferry.transfer.protocol.wire import read_queue
+from kvferry.transfer.protocol.wire import Address, Rkey, read_queue, validate
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, Port, discover
 from kvferry.transfer.verbs.faults import translate_errors
@@ -74,7 +75,7 @@ def _handshake(talk: Talk, *, is_server: bool, tests_devices: bool = False) -> b
     credentials = security.get_credentials()
     greeting = {"doctor": _VERSION, "mtls": credentials is not None, "device_paths": tests_devices and _DEVICE_PATHS_VERSION}
     talk.tell({name: value for name, value in greeting.items() if value})
-    version, theirs = talk.hear(lambda fields: (checked.number(fields["doctor"], 1 << 16), fields))
+    version, theirs = talk.hear(lambda fields: (validate(fields["doctor"], Annotated[int, Meta(ge=0, lt=1 << 16)]), fields))
     peer_has_mtls = "mtls" in theirs
     if version != _VERSION:
         why = f"the peer uses version {version} and this host uses {_VERSION}"
@@ -153,8 +154,9 @@ def _send(talk: Talk, nbytes: int) -> float:
 
 def _serve_measurement(talk: Talk) -> None:
     """Receive and acknowledge the payloads of the peer's :func:`_measure`."""
+    size = Annotated[int, Meta(ge=0, le=_MAX_BYTES)]
     for _ in range(_MAX_ROUNDS):
-        nbytes = talk.hear(lambda fields: None if "measured" in fields else checked.number(fields["bytes"], _MAX_BYTES + 1))
+        nbytes = talk.hear(lambda fields: None if "measured" in fields else validate(fields["bytes"], size))
         if nbytes is None:
             return
         talk.discard_bytes(nbytes)
@@ -262,5 +264,5 @@ def _read_ports(fields: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _read_window(fields: dict[str, Any]) -> tuple[int, int]:
-    address, key = checked.numbers(fields["landing"], 2)
+    address, key = validate(fields["landing"], tuple[Address, Rkey])
     return address, key

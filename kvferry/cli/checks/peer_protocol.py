@@ -7,6 +7,7 @@ input is size-limited and validated.
 from __future__ import annotations
 
 import contextlib
+import json
 import socket
 import struct
 import sys
@@ -19,10 +20,9 @@ from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.redact import redact
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.security import CredentialSource, PeerRole
-from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.protocol.sockets import discard, parse_host_port, receive_into, send_all, set_options
-from kvferry.transfer.protocol.wire import error_fields, read_error
+from kvferry.transfer.protocol.wire import error_fields, read_error, validate
 
 __all__ = ["PartFailedError", "Talk", "meet"]
 
@@ -85,13 +85,13 @@ class Talk:
 
     def tell(self, fields: Fields) -> None:
         """Send one message."""
-        body = checked.dump(fields)
+        body = json.dumps(fields).encode()
         with self._translate_socket_errors():
             send_all(self._sock, [memoryview(_LENGTH.pack(len(body)) + body)])
 
     def tell_padded(self, fields: Fields, nbytes: int) -> None:
         """Send one message that takes ``nbytes`` on the connection."""
-        num_used = _LENGTH.size + len(checked.dump({**fields, "padding": ""}))
+        num_used = _LENGTH.size + len(json.dumps({**fields, "padding": ""}))
         self.tell({**fields, "padding": " " * (nbytes - num_used)})
 
     def read_sizes(self) -> tuple[int, int]:
@@ -115,7 +115,7 @@ class Talk:
         with self._translate_socket_errors():
             receive_into(self._sock, [memoryview(body)], _RESPONSE_SECONDS)
         try:
-            return read(checked.load(bytes(body)))
+            return read(validate(json.loads(body), dict))
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise self._build_protocol_error(f"{type(error).__name__}: {error}") from None
 

@@ -73,7 +73,7 @@ queues = st.builds(
     U24, U24, st.ip_addresses(v=6).map(lambda gid: gid.packed.hex(":", 2)), st.integers(0, 2**16 - 1),
     st.sampled_from([256, 512, 1024, 2048, 4096]), st.integers(0, 255),
 )  # fmt: skip
-rails = st.builds(RailInfo, queues, st.tuples(U64, U32, st.integers(1, 2**16)))
+rails = st.builds(RailInfo, queues, st.tuples(st.integers(0, 2**63 - 1), U32, st.integers(1, 2**16)))
 FAIL = Fail(GrantId(1), Epoch(2), ProtocolError("what", why="why"))
 frames: st.SearchStrategy[Frame] = st.one_of(
     st.builds(
@@ -218,12 +218,12 @@ QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").packed.hex(":", 2), 0,
         {"stream": 1 << 16},
         {"stream": True},
         {"regions": 1},
-        {"regions": [[1, 0, 0]] * (MAX_REGIONS + 1)},
-        {"regions": [[-1, 0, 0]]},
-        {"regions": [[1, 3, 0]]},
+        {"regions": [{"size": 1, "kind": 0, "address": 0}] * (MAX_REGIONS + 1)},
+        {"regions": [{"size": -1, "kind": 0, "address": 0}]},
+        {"regions": [{"size": 1, "kind": 3, "address": 0}]},
         {"regions": [[1, 0]]},
-        {"regions": [[1 << 62, 2, 1 << 62]]},
-        {"regions": [[1.5, 0, 0]]},
+        {"regions": [{"size": 1 << 62, "kind": 2, "address": 1 << 62}]},
+        {"regions": [{"size": 1.5, "kind": 0, "address": 0}]},
         {"checksums": 1},
         {"queue": 1},
         {"queue": {"qp_number": 1 << 24}},
@@ -242,7 +242,8 @@ def test_invalid_handshake_is_refused(change: dict[str, object]) -> None:
     number, content = split_frame(data)
     raw = json.loads(content)
     for name, value in change.items():
-        raw[name] = {**raw[name], **value} if isinstance(value, dict) else value
+        parent = raw["identity"] if name in raw["identity"] else raw
+        parent[name] = {**parent[name], **value} if isinstance(value, dict) else value
     with pytest.raises(ProtocolError, match="HELLO"):
         read(build_frame(number, json.dumps(raw).encode()))
 

@@ -77,7 +77,7 @@ def test_handshake_accepts_the_maximum_number_of_rdma_probe_requests_and_rejects
     request = wire.TrialRequest(queue, listed.key)
     hello = wire.Hello(IDENTITY, Path.RDMA, "0" * 16, 0, (), survey=(request,) * MAX_TRIALS)
     assert send(hello) == hello
-    for target in wire.TrialTarget(queue, 1 << 63, 1 << 31), "x" * 160:
+    for target in wire.TrialTarget(queue, (1 << 63) - 1, 1 << 31), "x" * 160:
         welcome = wire.Welcome(IDENTITY, addresses=(listed,) * MAX_ADDRESSES, survey=(target,) * MAX_TRIALS)
         assert send(welcome) == welcome
     for bad in (*hello.survey, request), (replace(request, destination=PortGid("a/1", "10.0.0.1")),):

@@ -9,7 +9,9 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import product
 from statistics import median
-from typing import Any, TypeVar, cast
+from typing import Annotated, Any, TypeVar, cast
+
+from msgspec import Meta
 
 from kvferry import security
 from kvferry.cli.checks.device_paths.ranks import Ranks
@@ -19,7 +21,7 @@ from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.common.options import to_arguments
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
-from kvferry.transfer.protocol import json_values as checked
+from kvferry.transfer.protocol.wire import Name, validate
 from kvferry.types import DevicePath
 
 __all__ = ["DevicePathCheck"]
@@ -225,24 +227,22 @@ def _ignore(_: object) -> None:
 
 
 def _read_offer(fields: dict[str, Any]) -> tuple[int, int, float, bool]:
-    num_gpus = checked.number(fields["gpus"], _MAX_GPUS + 1)
-    num_tokens = checked.number(fields["tokens"], 1 << 32)
-    seconds = checked.seconds(fields["seconds"])
-    if not (num_gpus and num_tokens and seconds):
-        raise ValueError("the GPUs, tokens and time limit must be above 0")
-    return num_gpus, num_tokens, seconds, checked.flag(fields["host"])
+    num_gpus = validate(fields["gpus"], Annotated[int, Meta(gt=0, le=_MAX_GPUS)])
+    num_tokens = validate(fields["tokens"], Annotated[int, Meta(gt=0, lt=1 << 32)])
+    seconds = validate(fields["seconds"], Annotated[float, Meta(gt=0, lt=1e9)])
+    return num_gpus, num_tokens, seconds, validate(fields["host"], bool)
 
 
 def _read_address(result: Any) -> tuple[int, int]:
-    port, max_blocks = result
-    return checked.number(port, 1 << 16), checked.number(max_blocks, 1 << 24)
+    port, max_blocks = validate(result, tuple[Annotated[int, Meta(ge=0, lt=1 << 16)], Annotated[int, Meta(ge=0, lt=1 << 24)]])
+    return port, max_blocks
 
 
 def _read_measurement(result: Any) -> tuple[float, str, str]:
-    rate, carrier, detail = result
-    if type(rate) is not float or not 1 <= rate < 1e15:
-        raise ValueError("expected a rate in bytes per second")
-    return rate, checked.name(carrier), _read_text(detail)
+    rate, carrier, detail = validate(result, tuple[Annotated[float, Meta(ge=1, lt=1e15)], Name, str])
+    if not carrier.isprintable():
+        raise ValueError("a name must be printable")
+    return rate, carrier, _read_text(detail)
 
 
 def _read_text(text: Any) -> str:
