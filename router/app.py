@@ -65,8 +65,9 @@ class Router:
         self.cluster.catalog.expect((*config.expected_models, *config.scale_to_zero), config.engine.value)
         self.cluster.on_demand.names = frozenset(config.scale_to_zero)
         self.backend = CombinedBackend(self.cluster, config)
-        self.backend.vllm.weights.order_key = self.authenticator.state.order_key
-        self.backend.sglang.weights.order_key = self.authenticator.state.order_key
+        for backend in (self.backend.vllm, self.backend.sglang):
+            backend.weights.order_key = self.authenticator.state.order_key
+            backend.withdrawals.order_key = self.authenticator.state.order_key
         self._prompts = PromptExchange(
             cipher=self.cluster.cipher, clock=self.cluster.clock, directory=self.cluster.directory, shared=self.cluster.shared
         )

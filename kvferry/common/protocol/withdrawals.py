@@ -36,6 +36,7 @@ class Withdrawal(msgspec.Struct, frozen=True):
         cause: A clause that can follow "because".
         is_lifted: The instance may serve again. The KV stays withdrawn.
         start_id: If set, the withdrawal is lifted once the engine has another one, or other weights than ``weights``.
+        signature: Shows that a router has written all of this. Engines keep it, but do not have its key.
     """
 
     label: str
@@ -46,6 +47,7 @@ class Withdrawal(msgspec.Struct, frozen=True):
     is_lifted: bool = False
     start_id: int = 0
     weights: str = ""
+    signature: str = ""
 
     @property
     def key(self) -> str:

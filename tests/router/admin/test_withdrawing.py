@@ -5,12 +5,13 @@ import json
 from dataclasses import dataclass, replace
 
 import httpx
+import msgspec
 import pytest
 from aiohttp import web
 
 import kvferry
 from kvferry.cli import main
-from kvferry.common.protocol.withdrawals import PATH, STATUS_HEADER
+from kvferry.common.protocol.withdrawals import PATH, STATUS_HEADER, Order, Reply, Withdrawal
 from kvferry.config import Common, DaemonConfig
 from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.resume.asgi import respond
@@ -92,7 +93,8 @@ async def test_source_of_nans_is_withdrawn_on_every_router_until_it_restarts_and
         await run_command(fleet, "status")
         assert "computed NaN for a test prompt" in " ".join(capsys.readouterr().out.split())
 
-        async with serving([], wait_ready=False, prefill=(source.url,), decode=(receiver.url,)) as later:
+        keys = fleet.cluster.router.authenticator.state
+        async with serving([], wait_ready=False, keys=keys, prefill=(source.url,), decode=(receiver.url,)) as later:
             other = vllm.VllmCluster(later.http, [], [], later)
             await other.until(lambda body: "is withdrawn" in str(body["warnings"]) and list_unready(body) == [source.url])
             source.is_faulty = False
@@ -100,6 +102,31 @@ async def test_source_of_nans_is_withdrawn_on_every_router_until_it_restarts_and
             for router in (fleet, other):
                 await router.until(lambda body: not list_unready(body))
         assert source.salts[-1:] == receiver.salts
+
+
+async def test_instance_that_reports_its_own_withdrawal_of_another_drops_only_kv():
+    async with vllm.vllm_cluster(({},), ({},)) as fleet:
+        [reporter] = fleet.prefill
+        [other] = fleet.decode
+        reporter.state.exchange(msgspec.json.encode(Order([Withdrawal(other.url, other.url, ("m",), 1, "it says so")])))
+        await eventually(lambda: other.salts, "the withdrawal of KV is passed on")
+        assert other.salts == reporter.salts
+        assert list_unready(await fleet.until(lambda _: True)) == []
+
+
+async def test_instance_cannot_lift_its_own_withdrawal(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.proxy.withdrawal.keeper._MIN_UNSIGNED_SECONDS", 0)
+    async with vllm.vllm_cluster(({"is_faulty": True},), ({},)) as fleet:
+        [source] = fleet.prefill
+        [receiver] = fleet.decode
+        receiver.state.num_nan_steps += 1
+        await wait_for_warning(fleet, "is withdrawn")
+        backend = fleet.cluster.router.backend.vllm
+        [withdrawal] = backend.withdrawals.list_all()
+        source.state.exchange(msgspec.json.encode(Order([msgspec.structs.replace(withdrawal, is_lifted=True)])))
+        assert await backend.withdrawals.is_withdrawn(backend.monitors[source.url])
+        await backend.withdrawals.spread(withdrawal.models)
+        assert msgspec.json.decode(receiver.state.exchange(b"{}"), type=Reply).withdrawals == [withdrawal]
 
 
 @pytest.mark.parametrize(("is_faulty", "warning"), [(False, "withdraw --kv-only"), (True, "Check the weights")])

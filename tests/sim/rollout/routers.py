@@ -57,6 +57,7 @@ class Router:
         self.cluster.running.run = lambda _: asyncio.sleep(0)
         self.backend = (VllmBackend if plan.engine == "vllm" else SglangBackend)(self.cluster, self._config, Session(world))
         self.backend.weights.order_key = "from the state directory"
+        self.backend.withdrawals.order_key = "from the state directory"
         # These three are the router's calls to sidecars.
         self.backend.release = self._release
         self.backend.request_report = lambda *_: None

@@ -2,11 +2,16 @@
 
 Each health check compares the two, and both sides adopt what they lack. So an engine that starts or returns catches up before it
 is ready, and so does a router that shares no directory.
+
+An engine must not command a router, so only a withdrawal that a router has signed takes an instance out of service or returns it.
+Of any other, only the withdrawal of KV is passed on. That is always safe, and it is needed if the routers have lost their key.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hmac
+import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
@@ -34,6 +39,9 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import DAY, SharedState
 
 _CALL_SECONDS = 10.0
+# A younger withdrawal with an unknown signature may be from a router with another key, whose own copy is yet to arrive.
+_MIN_UNSIGNED_SECONDS = 30.0
+_MAX_UNSIGNED = MAX_WITHDRAWALS // 2  # They must not push the routers' own out of the engines' lists.
 _UNSUPPORTED = "it runs without the feature `withdrawal`, so restart it"
 
 
@@ -47,6 +55,7 @@ class WithdrawalKeeper:
 
     Attributes:
         get_audit_key: Returns the key that signs orders.
+        order_key: Signs each withdrawal. No engine may have it.
     """
 
     def __init__(
@@ -60,6 +69,7 @@ class WithdrawalKeeper:
         spawn: Spawn,
     ) -> None:
         self.get_audit_key: Callable[[], str] = lambda: ""
+        self.order_key = secrets.token_hex()
         self._clock = clock
         self._registry = registry
         self._shared = shared
@@ -67,6 +77,7 @@ class WithdrawalKeeper:
         self._monitors = monitors
         self._topic = shared.add_topic(f"{engine}-withdrawals", Withdrawal, 365 * DAY, MAX_WITHDRAWALS)
         self._topic.on_receive = lambda *_: self._note_change()
+        self._unsigned: list[Withdrawal] = []
         self._is_spread_due = False
 
     def list_all(self) -> list[Withdrawal]:
@@ -102,7 +113,7 @@ class WithdrawalKeeper:
         """Record withdrawals. Those that are new take effect at once here, and go to the engines in the background."""
         before = self.list_all()
         for withdrawal in withdrawals:
-            self._topic.put(withdrawal.key, withdrawal, version=withdrawal.version)
+            self._topic.put(withdrawal.key, self._sign(withdrawal), version=withdrawal.version)
         if self.list_all() != before:
             self._note_change()
 
@@ -134,7 +145,7 @@ class WithdrawalKeeper:
         """Ask the instance too, because all routers find a fault at about the same time, and each withdrawal costs the caches."""
         with contextlib.suppress(KvferryError, msgspec.DecodeError, ValueError):
             _, body = await self._send(monitor, Order())
-            self.add(msgspec.json.decode(body, type=Reply).withdrawals)
+            self._adopt(msgspec.json.decode(body, type=Reply).withdrawals)
         return self.find_exclusion(monitor) is not None
 
     async def spread(self, models: Collection[str]) -> dict[str, str]:
@@ -144,6 +155,34 @@ class WithdrawalKeeper:
         registry = self._registry
         serving = registry.records.keys() - registry.withdrawn
         return {each.instance.label: why for each, why in zip(monitors, problems, strict=True) if each.client.name in serving}
+
+    def _sign(self, withdrawal: Withdrawal) -> Withdrawal:
+        content = msgspec.json.encode(replace(withdrawal, signature=""))
+        return replace(withdrawal, signature=sign_order(content, self.order_key))
+
+    def _adopt(self, reported: Iterable[Withdrawal]) -> None:
+        """Take what an engine's list has and this router lacks."""
+        known = {each.key: each.version for each in self.list_all()}
+        signed = []
+        unsigned = []
+        for each in reported:
+            if each.version <= known.get(each.key, -1):
+                continue
+            if hmac.compare_digest(each.signature.encode(), self._sign(each).signature.encode()):
+                signed.append(each)
+            elif self.get_age(each) >= _MIN_UNSIGNED_SECONDS:
+                unsigned.append(replace(each, is_lifted=True, signature=""))
+        self.add(signed)
+        merged = merge_withdrawals([*unsigned, *self._unsigned])[-_MAX_UNSIGNED:]
+        if merged != self._unsigned:
+            self._unsigned = merged
+            self._note_change()
+
+    def _list_for_engines(self) -> list[Withdrawal]:
+        own = self.list_all()
+        in_force = {each.key for each in own if not each.is_lifted}
+        unsigned = [each for each in self._unsigned if each.key not in in_force]
+        return merge_withdrawals([*unsigned, *own])
 
     def _read_fleet_time(self) -> float:
         return self._shared.to_fleet_time(self._clock.now())
@@ -170,7 +209,7 @@ class WithdrawalKeeper:
         if monitor.kv_status is None:
             return _UNSUPPORTED
         models = set(get_base_models(monitor))
-        withdrawals = [each for each in self.list_all() if models.intersection(each.models)]
+        withdrawals = [each for each in self._list_for_engines() if models.intersection(each.models)]
         if monitor.kv_status.digest != digest_withdrawals(withdrawals):
             status, body = await self._send(monitor, Order(withdrawals, monitor.instance.label, monitor.instance.name))
             try:
@@ -179,7 +218,7 @@ class WithdrawalKeeper:
                 return f"{PATH} returned HTTP {status}; give the router its KVFERRY_AUDIT_KEY and --engine-api-key-file"
             monitor.kv_status = reply.status
             withdrawals = reply.withdrawals
-            self.add(withdrawals)
+            self._adopt(withdrawals)
         monitor.cache.withdrawal_salt = compute_salt(withdrawals)
         return ""
 
