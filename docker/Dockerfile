@@ -47,7 +47,7 @@ ARG KVFERRY_BUILD_VERSION
 RUN /opt/kvferry/bin/pip wheel --no-cache-dir --no-deps --wheel-dir /dist .
 
 FROM build AS build-router
-RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[router,redis,certs,otel]"
+RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[router,redis,otel]"
 
 FROM build AS build-daemon
 RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[redis,object,otel]"

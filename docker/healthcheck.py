@@ -1,9 +1,11 @@
 """Container health check. Takes a URL or a gRPC HOST:PORT, and exits with 0 if the service is healthy or 1 if not.
 
-It follows the service's own KVFERRY_HTTP_CERT_FILE and KVFERRY_MTLS_DIR.
+It follows the service's own KVFERRY_HTTP_CERT_FILE and KVFERRY_MTLS_DIR. Without the latter, a gRPC port's certificates exist
+only in the service's memory, so the check requires only that the port accepts a connection.
 """
 
 import os
+import socket
 import ssl
 import sys
 import urllib.request
@@ -29,9 +31,9 @@ def check_http(url: str) -> None:
 
 def open_channel(target: str) -> grpc.Channel:
     no_proxy = ("grpc.enable_http_proxy", 0)
-    directory = os.environ.get("KVFERRY_MTLS_DIR")
-    if not directory or target.startswith("unix:"):
+    if target.startswith("unix:"):
         return grpc.insecure_channel(target, [no_proxy])
+    directory = os.environ["KVFERRY_MTLS_DIR"]
     credentials = grpc.ssl_channel_credentials(*(Path(directory, name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")))
     return grpc.secure_channel(target, credentials, [no_proxy, ("grpc.ssl_target_name_override", "sidecar.kvferry.internal")])
 
@@ -44,10 +46,20 @@ def check_grpc(target: str) -> None:
         raise ConnectionError(f"{target} is not serving")
 
 
+def check(target: str) -> None:
+    if target.startswith(("http://", "https://")):
+        check_http(target)
+    elif target.startswith("unix:") or os.environ.get("KVFERRY_MTLS_DIR"):
+        check_grpc(target)
+    else:
+        host, _, port = target.rpartition(":")
+        socket.create_connection((host.strip("[]"), int(port)), TIMEOUT_SECONDS).close()
+
+
 def main() -> int:
     target = sys.argv[1]
     try:
-        check_http(target) if target.startswith(("http://", "https://")) else check_grpc(target)
+        check(target)
     except Exception as error:  # noqa: BLE001 - any failure means unhealthy
         print(f"{target}: {error}", file=sys.stderr)
         return 1

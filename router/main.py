@@ -127,7 +127,7 @@ async def _serve(config: RouterConfig) -> None:
         router.cluster.gate.max_open = count_max_requests()
         log.info("the open-file limit allows %d concurrent requests", count_max_requests())
         log.info("placement is %s", config.placement_plugin or config.placement.value)
-        await _serve_admin(router, config.admin_listen, stack)
+        await _serve_admin(router, config, stack)
         credentials.announce(listener)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
@@ -139,9 +139,10 @@ async def _serve(config: RouterConfig) -> None:
         await router.serve(listener)
 
 
-async def _serve_admin(router: Router, address: str, stack: AsyncExitStack) -> None:
+async def _serve_admin(router: Router, config: RouterConfig, stack: AsyncExitStack) -> None:
+    """Serve the admin API over gRPC. Only --mtls-dir comes with a certificate for its clients. Otherwise they send a key."""
     server = await rpc.new_server([create_grpc_handlers(router.admin, router.authenticator)])
-    router.admin.grpc_address = rpc.bind(server, address, flag="--admin-listen")
+    router.admin.grpc_address = rpc.bind(server, config.admin_listen, flag="--admin-listen", checks_keys=config.mtls_dir is None)
     await server.start()
     stack.push_async_callback(rpc.stop, server, _STOP_SECONDS)
     log.info("admin API on %s", router.admin.grpc_address)

@@ -14,6 +14,9 @@ from hypothesis import HealthCheck, settings
 
 from kvferry.common import supervisor
 from kvferry.common.hub_timeout import limit_hub_timeout
+from kvferry.security.issuer import Issuer
+from kvferry.security.state import StateDirectory
+from tests.support.credentials import join_local_fleet, restoring_credentials
 from tests.support.supervision import raising_loop_errors
 from tests.transfer import devices
 
@@ -69,6 +72,7 @@ def _isolate_state(config):
     os.environ["XDG_STATE_HOME"] = folder.name
     for name in ("KVFERRY_STATE_DIR", "KVFERRY_TOKEN", "KVFERRY_INSECURE"):
         os.environ.pop(name, None)
+    Issuer(StateDirectory.locate(), may_create=True)  # No test may depend on whether an earlier one has created the CA.
 
 
 @pytest.hookimpl(wrapper=True)
@@ -148,6 +152,24 @@ def _share_ca_bundle():
         return contexts[key]
 
     transports.create_ssl_context = get_context
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restore_credentials_after_module():
+    with restoring_credentials():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _restore_credentials():
+    with restoring_credentials():
+        yield
+
+
+@pytest.fixture
+def local_fleet():
+    """Run this process's sidecars and routers with mTLS, as a command that calls them expects."""
+    join_local_fleet()
 
 
 @pytest.fixture(autouse=True)

@@ -416,7 +416,6 @@ _COMMANDS = {
     "token": Command(
         "Print or replace the token with which engines join.",
         _token,
-        "router",
         config=TokenConfig,
         examples=_JOIN_EXAMPLES,
         main_flags=("--rotate", "--retire"),
@@ -424,7 +423,6 @@ _COMMANDS = {
     "init": Command(
         "Write the certificates, keys and settings of a deployment.",
         _init,
-        "certs",
         config=InitConfig,
         examples=_INIT_EXAMPLES,
         main_flags=("--router", "--directory"),
@@ -432,7 +430,6 @@ _COMMANDS = {
     "certs": Command(
         "Create or renew development certificates for mTLS.",
         _certs,
-        "certs",
         config=CertsConfig,
         examples=_CERTS_EXAMPLES,
         main_flags=("--hosts", "--days"),

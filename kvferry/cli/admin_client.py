@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 
 from kvferry import security
 from kvferry.clock import SystemClock
+from kvferry.common.options import is_insecure
 from kvferry.common.text_files import parse_secret, read_file
 from kvferry.config.admin import AdminClientOptions, split_link
 from kvferry.config.common import is_unset
@@ -127,15 +128,17 @@ class RouterApi:
         self._key_hint = "Check the key in --router." if link_key else "Check --admin-key-file."
 
     def obtain_certificate(self) -> None:
-        """Prepare for calls to sidecars: as an administrator on the router's host, and elsewhere with ``KVFERRY_TOKEN``."""
+        """Prepare for calls to sidecars: with the CA in the state directory or, away from the router, with ``KVFERRY_TOKEN``."""
         if security.get_credentials() is not None:
             return
-        if self._local and self._local.takes_tokens:
-            from kvferry.security.issuer import Issuer  # Only the router's host is sure to have the cryptography package.
-
-            install(Issuer(StateDirectory.locate()).create_credentials(security.PeerRole.ADMIN))
-        elif token := read_token(os.environ):
+        token = read_token(os.environ)
+        if self._local and self._local.uses_ca:
+            _act_as_administrator()
+        elif token:
             install(join(token))
+        elif not (self._local or is_insecure()):
+            with contextlib.suppress(ConfigError):  # The sidecars' refusal explains more than a missing CA.
+                _act_as_administrator()
 
     async def decides_access(self) -> bool:
         """Return whether actions must go through the router, so that omitting its key allows no more than a wrong key does."""
@@ -202,6 +205,12 @@ class RouterApi:
             hint = "If a proxy redirects this URL, such as to HTTPS, set --router to the new one."
             raise ProtocolError(f"{self._url}{path} failed", why=why, hint=hint)
         raise ProtocolError(f"{self._url}{path} failed", why=why)
+
+
+def _act_as_administrator() -> None:
+    from kvferry.security.issuer import Issuer  # Most commands need no certificate, and start faster without this.
+
+    install(Issuer(StateDirectory.locate()).create_credentials(security.PeerRole.ADMIN))
 
 
 def _find_local_router(url: str, *, is_default: bool) -> LocalRouter | None:

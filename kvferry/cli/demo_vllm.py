@@ -16,6 +16,8 @@ from kvferry.launch.gpus import list_gpus, place_on_gpus
 from kvferry.launch.http import get
 from kvferry.launch.vllm_cluster import HOST, list_parallel_flags, vllm_processes, vllm_server
 from kvferry.proto.codec import api, rpc
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.types import RequestId, Role
 
 __all__ = ["VllmDemo"]
@@ -73,6 +75,7 @@ def _start_quickly(spec: ProcessSpec, num_threads: int) -> ProcessSpec:
 
 
 async def _list_handoffs(directory: str) -> list[HandoffRecord]:
+    use_local_credentials(PeerRole.ADMIN)
     async with rpc.connect(directory) as channel:
         nodes = await rpc.call(channel, api.LIST_NODES, Empty(), _CALL_SECONDS, "directory")
     records: list[HandoffRecord] = []

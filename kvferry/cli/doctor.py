@@ -18,6 +18,7 @@ from kvferry.common.terminal import create_console, join_lines, styled
 from kvferry.config import DoctorConfig
 from kvferry.config.common import is_unset
 from kvferry.launch.status import EXIT_FAILED
+from kvferry.security.members import is_remote
 from kvferry.transfer.verbs.adapters import find_expected_ports
 from kvferry.types import Path
 
@@ -47,7 +48,8 @@ def examine(config: DoctorConfig) -> list[Row]:
     config = sidecar.adopt_settings(config, settings)
     needs_rdma = Path.RDMA in config.require
     accepts_tcp = Path.TCP in config.require
-    credentials = mtls.examine(config.mtls_dir, [config.host, config.directory, config.listen, config.peer])
+    has_other_hosts = bool(config.listen or config.peer) or is_remote(config.directory)
+    credentials = mtls.examine(config.mtls_dir, has_other_hosts=has_other_hosts)
     may_connect = not credentials.prevents_serving  # Never fall back to plaintext.
     has_peer = may_connect and (config.listen or config.peer)
     devices = DevicePathCheck(config) if has_peer and config.gpu else None

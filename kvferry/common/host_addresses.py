@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from kvferry.common.redact import redact
+
 log = logging.getLogger(__name__)
 
 HOST_VARIABLES = ("VLLM_HOST_IP", "SGLANG_HOST_IP")
@@ -64,12 +66,18 @@ def can_listen(host: str) -> bool:
     return True
 
 
+def list_directory_servers(directory: str) -> list[str]:
+    """Return each HOST or HOST:PORT in a directory's address or Redis URL. A Unix socket has none."""
+    if not directory or directory.startswith("unix:"):
+        return []
+    location = redact(directory).split("://", 1)[-1]  # A password may contain any delimiter.
+    authority = location.partition("/")[0].partition("?")[0]
+    return authority.rpartition("@")[2].split(",")
+
+
 def find_source_address(directory: str) -> str:
     """Return the source address of the route to a directory, or "" if no route leads there over a network."""
-    if not directory or directory.startswith("unix:"):
-        return ""
-    authority = directory.split("://", 1)[-1].partition("/")[0].partition("?")[0]
-    for server in authority.rpartition("@")[2].split(","):
+    for server in list_directory_servers(directory):
         with contextlib.suppress(ValueError):
             if source := _find_route(urlsplit(f"//{server}").hostname or ""):
                 return source

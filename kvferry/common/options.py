@@ -59,12 +59,14 @@ PROCESS_VARIABLES = {
     "KVFERRY_DEVICE_PATH": "How each SGLang rank moves KV: staged (the default), rdma, nixl, or auto for the fastest. "
     "On GPUs, kvferry up, demo and bench apply it to both engines.",
     "KVFERRY_FEATURES": "The features of an engine's adapter: all (the default), core for none, or a list such as all,-audits.",
+    "KVFERRY_INSECURE": "If true, a process without a token or `--mtls-dir` uses plaintext, so that anyone who reaches its ports "
+    "can join the fleet and read or inject KV. Set it for all routers, sidecars and engines, and only on a trusted network.",
     "KVFERRY_MOONCAKE_NAMESPACE": "The tenant of the Mooncake Store API, which must identify the model. It is required there.",
     "KVFERRY_MOONCAKE_OPTIONS": "A JSON object with further settings of the Mooncake Store API.",
     "KVFERRY_NIXL_BACKEND": "The backend of the NIXL device path: `UCX` or `LIBFABRIC`. The default, `auto`, prefers `LIBFABRIC` "
     "on a host with EFA.",
     "KVFERRY_STAGING_BYTES": "Host memory through which each SGLang rank sends or receives KV. The default is 1GiB.",
-    "KVFERRY_STATE_DIR": "Where a router keeps its CA, tokens and keys, and where commands on its host find them. The default is "
+    "KVFERRY_STATE_DIR": "Where a user's routers, sidecars and commands keep their CA, tokens and keys. The default is "
     "`$XDG_STATE_HOME/kvferry`, or else `~/.local/state/kvferry`.",
     "KVFERRY_TOKEN": "The token with which a sidecar or an engine joins a router's fleet. `kvferry token` prints it.",
 }
@@ -304,6 +306,12 @@ def set_foreign_variables(variables: Mapping[str, str]) -> None:
 def untested_engine_allowed() -> bool:
     """Return whether ``KVFERRY_ALLOW_UNTESTED_ENGINE`` is true. Raises ConfigError for an invalid value."""
     name = "KVFERRY_ALLOW_UNTESTED_ENGINE"
+    return _is_set(name, os.environ) and _parse_switch(name, os.environ[name])
+
+
+def is_insecure() -> bool:
+    """Return whether ``KVFERRY_INSECURE`` is true. Raises ConfigError for an invalid value."""
+    name = "KVFERRY_INSECURE"
     return _is_set(name, os.environ) and _parse_switch(name, os.environ[name])
 
 

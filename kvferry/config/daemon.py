@@ -32,7 +32,7 @@ from kvferry.config.common import (
     transfer_option,
     verify_option,
 )
-from kvferry.config.mtls import MtlsOptions, insecure_option
+from kvferry.config.mtls import MtlsOptions
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 
@@ -174,7 +174,6 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
         metavar="IP",
         repeatable=True,
     )
-    insecure: bool = insecure_option()
 
     def warnings(self) -> Iterator[str]:
         yield from tenant_warnings(self.quota, self.bandwidth)

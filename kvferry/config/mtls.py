@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import MISSING, dataclass
-from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -12,14 +11,6 @@ from kvferry.common.options import option
 from kvferry.config.common import Common
 
 _MAX_DAYS = 3650
-
-insecure_option = partial(
-    option,
-    False,
-    "Use a router's directory on the network without a token, so that any host can join the fleet and read or inject KV. "
-    "Set it for the router and all sidecars, and only on a trusted network.",
-    group="security",
-)
 
 
 def _parse_days(text: str) -> int:
@@ -53,8 +44,8 @@ class MtlsOptions(Common):
 
     mtls_dir: Path | None = option(
         None,
-        "Directory with ca.crt, tls.crt and tls.key, which are reloaded when they change. Turns on mutual TLS for gRPC and "
-        "authentication of data connections. See kvferry certs.",
+        "Directory with ca.crt, tls.crt and tls.key, which are reloaded when they change. Mutual TLS then uses them instead of "
+        "a join token or the state directory. See kvferry certs.",
         group="security",
         metavar="DIR",
     )

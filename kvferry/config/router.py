@@ -16,6 +16,7 @@ from kvferry.config.admission import AdmissionOptions, objective_warnings
 from kvferry.config.choices import Engine, Placement
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
+    UNSET_LISTEN,
     DefaultNumber,
     cluster_option,
     host_option,
@@ -27,7 +28,6 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
-from kvferry.config.mtls import insecure_option
 
 _SHARED_STOP_SECONDS = 1800.0
 _file_option = partial(option, None, group="security", metavar="FILE")
@@ -91,7 +91,7 @@ class RouterConfig(AdmissionOptions):
         metavar="{embedded,URL}",
     )
     directory_listen: str = cluster_option(
-        "127.0.0.1:0", "Address on which sidecars register with the embedded directory. May be unix:PATH.", values.parse_target
+        UNSET_LISTEN, "Address on which sidecars register with the embedded directory. May be unix:PATH.", values.parse_target
     )
     admin_listen: str = cluster_option(
         "127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port. May be unix:PATH.", values.parse_target
@@ -214,12 +214,11 @@ class RouterConfig(AdmissionOptions):
     )
     join_listen: str = option(
         "",
-        "Address on which sidecars trade the join token for an mTLS certificate. It has no default with Redis.",
+        "Address on which sidecars trade the join token for an mTLS certificate.",
         values.parse_address,
         group="security",
-        default_text="the port after --directory-listen, unless that is on loopback",
+        default_text="the port after --directory-listen, or 7001 with Redis; none if the directory is on loopback",
     )
-    insecure: bool = insecure_option()
     http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
     http_key_file: Path | None = _file_option("PEM private key for --http-cert-file, unless that file contains it.")
     api_keys_file: Path | None = _file_option(
@@ -242,9 +241,7 @@ class RouterConfig(AdmissionOptions):
 
     def warnings(self) -> Iterator[str]:
         if self.mtls_dir:
-            yield from self._ignored("with --mtls-dir", "join_listen", "insecure")
-        elif self.join_listen:
-            yield from self._ignored("with --join-listen", "insecure")
+            yield from self._ignored("with --mtls-dir", "join_listen")
         yield from objective_warnings(self.ttft_objective, self.tpot_objective)
         if "://" in self.directory:
             yield from self._ignored("with a Redis directory", "directory_listen")

@@ -3,11 +3,12 @@
 See docs/deploy/security.md.
 
 A *role* is what a certificate allows its holder to do. Read ``roles.py`` first, and then ``credentials.py``.
+``members.py`` chooses a process's credentials.
 A router's ``issuer.py`` hands out the certificates that sidecars request in ``joining.py``.
 """
 
 from kvferry.security.credentials import Credentials, CredentialSource, configure, get_credentials
-from kvferry.security.exposure import is_loopback, is_network_directory, list_warnings, warn_if_exposed
+from kvferry.security.exposure import is_loopback, list_warnings
 from kvferry.security.roles import PeerRole
 
 __all__ = [
@@ -17,7 +18,5 @@ __all__ = [
     "configure",
     "get_credentials",
     "is_loopback",
-    "is_network_directory",
     "list_warnings",
-    "warn_if_exposed",
 ]

@@ -1,7 +1,4 @@
-"""The certificate authority of a router's state directory, ``kvferry init`` and ``kvferry certs``.
-
-It needs the ``cryptography`` package.
-"""
+"""The certificate authority of a state directory, ``kvferry init`` and ``kvferry certs``."""
 
 from __future__ import annotations
 

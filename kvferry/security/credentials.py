@@ -8,10 +8,11 @@ from __future__ import annotations
 import contextlib
 import re
 import ssl
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import IO, Any, Protocol
 
 from kvferry.common.memfd import create_memfd
 from kvferry.errors import ConfigError, KvferryError, PermissionDeniedError
@@ -57,8 +58,8 @@ class KeyPair:
     key: bytes = field(repr=False)
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Make this the context's certificate. OpenSSL needs a file, which stays in memory. Raises ssl.SSLError."""
-        with open(create_memfd("kvferry-key"), "wb", buffering=0) as file:  # noqa: PTH123
+        """Make this the context's certificate. OpenSSL needs a file, which gets no name. Raises ssl.SSLError."""
+        with _open_nameless_file() as file:
             file.write(self.chain + self.key)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # Never prompt on the terminal.
 
@@ -139,7 +140,7 @@ def configure(directory: Path | None, role: PeerRole | None = None) -> None:
         install(Credentials(directory, role))
 
 
-def install(credentials: CredentialSource) -> None:
+def install(credentials: CredentialSource | None) -> None:
     """As :func:`configure`, with credentials from any source."""
     global _credentials  # noqa: PLW0603
     _credentials = credentials
@@ -155,6 +156,13 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     return re.sub(r"^\w+ alert ", "", (error.reason or "malformed file").lower().replace("_", " "))
+
+
+def _open_nameless_file() -> IO[bytes]:
+    try:
+        return open(create_memfd("kvferry-key"), "wb", buffering=0)  # noqa: PTH123
+    except OSError:  # A sandbox may forbid memfds.
+        return tempfile.TemporaryFile(buffering=0)
 
 
 def _load(directory: Path, role: PeerRole | None) -> Bundle:

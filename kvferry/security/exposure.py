@@ -1,23 +1,17 @@
-"""Warnings about plaintext listeners and about certificates that need attention."""
+"""Warnings about plaintext, and about certificates that need attention."""
 
 from __future__ import annotations
 
 import ipaddress
-import logging
 import time
-from collections.abc import Iterable
 from urllib.parse import urlsplit
 
+from kvferry.common.options import is_insecure
 from kvferry.security.credentials import CredentialSource, get_credentials
-
-__all__ = ["format_time", "is_loopback", "is_network_directory", "list_certificate_warnings", "list_warnings", "warn_if_exposed"]
-
-log = logging.getLogger(__name__)
 
 # cert-manager renews with a third of the lifetime left, so less than this means that renewal has failed.
 _MIN_LIFETIME_LEFT = 0.1
-_MAX_LISTED = 3
-_REMEDY = "Use a join token without KVFERRY_INSECURE, or set --mtls-dir."
+_INSECURE_WARNING = "mTLS is off, because KVFERRY_INSECURE is set: any peer can control the fleet and read or inject KV."
 
 
 def is_loopback(address: str) -> bool:
@@ -31,20 +25,11 @@ def is_loopback(address: str) -> bool:
         return False
 
 
-def is_network_directory(directory: str) -> bool:
-    """Return whether a ``--directory`` or ``--directory-listen`` is a router's port that other hosts may reach."""
-    return bool(directory) and "://" not in directory and not is_loopback(directory)
-
-
-def list_warnings(addresses: Iterable[str]) -> list[str]:
-    """Return the security warnings for this process and the gRPC ``addresses`` that it serves or calls."""
+def list_warnings() -> list[str]:
+    """Return the security warnings for this process."""
     if (credentials := get_credentials()) is not None:
         return list_certificate_warnings(credentials)
-    exposed = sorted({address.partition("#")[0] for address in addresses if address and not is_loopback(address)})
-    if not exposed:
-        return []
-    listed = ", ".join(exposed[:_MAX_LISTED]) + (f" and {len(exposed) - _MAX_LISTED} more" if exposed[_MAX_LISTED:] else "")
-    return [f"mTLS is off: any host that reaches {listed} can control the cluster and read or inject KV. {_REMEDY}"]
+    return [_INSECURE_WARNING] if is_insecure() else []
 
 
 def list_certificate_warnings(credentials: CredentialSource) -> list[str]:
@@ -57,12 +42,6 @@ def list_certificate_warnings(credentials: CredentialSource) -> list[str]:
     if credentials.error is not None:
         warnings.append(f"The updated certificate was not loaded: {credentials.error}")
     return warnings
-
-
-def warn_if_exposed(address: str) -> None:
-    """Log a warning if other hosts can reach ``address``, on which this process listens in plaintext."""
-    if not is_loopback(address):
-        log.warning("listening in plaintext on %s, so any host that reaches it has full access. %s", address, _REMEDY)
 
 
 def format_time(unix_seconds: float) -> str:

@@ -1,10 +1,11 @@
-"""The fleet's CA and join tokens in a router's state directory. It needs the ``cryptography`` package."""
+"""The fleet's CA and join tokens in a state directory."""
 
 from __future__ import annotations
 
 import contextlib
 import hmac
 import secrets
+from collections.abc import Sequence
 from datetime import timedelta
 
 from kvferry.errors import ConfigError
@@ -31,15 +32,15 @@ class Issuer:
 
     Attributes:
         is_new: Whether it has done so.
+        has_served: Whether a router had already taken tokens for this CA.
     """
 
     def __init__(self, state: StateDirectory, *, may_create: bool = False) -> None:
         self.state = state
-        has_served = bool(state.read(_ADDRESS_FILE))
-        self.is_new = not (has_served or state.read(_SECRETS_FILE))
+        self.has_served = bool(state.read(_ADDRESS_FILE))
+        self.is_new = not (self.has_served or state.read(_SECRETS_FILE))
         if self.is_new and not may_create:
-            hint = f"Run this on the host of a router that takes tokens, as its user and with its {STATE_VARIABLE}."
-            raise ConfigError(f"there is no token in {state.path}", hint=hint)
+            raise self._explain_absence()
         if self.is_new:
             self._create_authority()
             state.ensure_secret(_AUDIT_KEY_FILE, SECRET_BYTES)
@@ -57,7 +58,7 @@ class Issuer:
         """Return the current token for the router at ``address``, by default for the one that started last."""
         address = address or self.state.read(_ADDRESS_FILE)
         if not address:
-            raise self._explain_damage(_ADDRESS_FILE)
+            raise self._explain_absence()
         return JoinToken(digest_ca(self.ca), self._read_secrets(_SECRETS_FILE)[0], self.audit_key, (address,))
 
     def record_address(self, address: str) -> None:
@@ -87,9 +88,9 @@ class Issuer:
         """Return a key that stays in this process. It needs no renewal, because the process has the CA's key anyway."""
         return self._authority.create_pair(f"kvferry-{name}", [dns_name], CA_LIFETIME)
 
-    def create_credentials(self, role: PeerRole) -> IssuedCredentials:
-        pair = self.issue_locally(role.value, role.dns_name)
-        return IssuedCredentials(f"from the CA in {self.state.path}", self.ca, pair, role)
+    def create_credentials(self, *roles: PeerRole) -> IssuedCredentials:
+        """Return credentials that stay in this process, and likewise need no renewal."""
+        return _create_credentials(self._authority, f"from the CA in {self.state.path}", roles)
 
     def _create_authority(self) -> None:
         folder = self.state.path / _CA_FOLDER
@@ -108,6 +109,20 @@ class Issuer:
                 return found
         raise self._explain_damage(name)
 
+    def _explain_absence(self) -> ConfigError:
+        hint = f"Run this on the host of a router that has a --join-listen, as its user and with its {STATE_VARIABLE}."
+        return ConfigError(f"there is no token in {self.state.path}", hint=hint)
+
     def _explain_damage(self, name: str) -> ConfigError:
         hint = "Restore it. Or remove the whole state directory, restart the router, and give all engines the new token."
         return ConfigError(f"{self.state.path / name} is missing or damaged", hint=hint)
+
+
+def create_private_credentials(*roles: PeerRole) -> IssuedCredentials:
+    """Return credentials from a CA that no other process has."""
+    return _create_credentials(Authority.create(), "from this process's own CA", roles)
+
+
+def _create_credentials(authority: Authority, origin: str, roles: Sequence[PeerRole]) -> IssuedCredentials:
+    pair = authority.create_pair(f"kvferry-{roles[0].value}", [role.dns_name for role in roles], CA_LIFETIME)
+    return IssuedCredentials(origin, authority.pem, pair, roles[0])

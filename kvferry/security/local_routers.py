@@ -25,14 +25,14 @@ class LocalRouter(msgspec.Struct, frozen=True):
         hosts: The names and addresses by which a user on that host may mean it.
         network: Identifies its host and network namespace, because others may share the directory.
         takes_admin_key: Whether its admin key is the one in the directory.
-        takes_tokens: Whether its sidecars have certificates from the directory's CA.
+        uses_ca: Whether its sidecars have certificates from the directory's CA.
     """
 
     url: str
     hosts: tuple[str, ...]
     network: str
     takes_admin_key: bool
-    takes_tokens: bool
+    uses_ca: bool
 
     def is_named_by(self, url: str) -> bool:
         given = urlsplit(url)

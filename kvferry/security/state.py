@@ -1,4 +1,4 @@
-"""The directory in which a router keeps its secrets, and in which commands on its host find them."""
+"""The directory in which a user's routers, sidecars and commands keep the secrets that they share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvferry.errors import ConfigError
 STATE_VARIABLE = "KVFERRY_STATE_DIR"
 ADMIN_KEY_FILE = "admin-key"
 
-_HINT = f"Set {STATE_VARIABLE} to a directory that this user can write to, and that outlasts the router."
+_HINT = f"Set {STATE_VARIABLE} to a directory that this user can write to, and that outlasts a restart."
 
 
 class StateDirectory:

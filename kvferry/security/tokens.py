@@ -16,7 +16,7 @@ TOKEN_VARIABLE = "KVFERRY_TOKEN"  # noqa: S105
 SECRET_BYTES = 16
 REMEDIES = (
     f"Set {TOKEN_VARIABLE} to what `kvferry token` prints on the router's host. "
-    "On a trusted network, you can instead set KVFERRY_INSECURE=1 for the router and all engines."
+    "On a trusted network, you can instead set KVFERRY_INSECURE=1 for all routers, sidecars and engines."
 )
 
 _PREFIX = "kvf1-"

@@ -16,7 +16,8 @@ from kvferry.security.tokens import read_token
 def complete_addresses(config: DaemonConfig) -> DaemonConfig:
     """Return ``config`` with addresses at which the sidecar's peers can reach it.
 
-    A sidecar leaves loopback by itself only under mTLS, so that no default opens a plaintext control port to the network.
+    A sidecar leaves loopback by itself only with credentials that other hosts accept, so that no default opens a plaintext
+    control port to the network.
     """
     has_mtls = config.mtls_dir is not None or read_token(os.environ) is not None
     if is_unset(config.listen) and has_mtls and (host := find_source_address(config.directory)):

@@ -20,7 +20,6 @@ from kvferry.common import logs, open_files, tracing
 from kvferry.common.host_addresses import HOST_HINT
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.priority import go_first
-from kvferry.common.redact import redact
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.addresses import complete_addresses
@@ -28,7 +27,6 @@ from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.names import reserve_name
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.security.members import configure_member
-from kvferry.security.tokens import REMEDIES
 from kvferry.transfer.exchange.loop import ChannelLoop
 
 __all__ = ["run", "serve"]
@@ -87,7 +85,10 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, on_signal)
     with contextlib.suppress(asyncio.CancelledError):
+        await configure_member(config.mtls_dir, config.directory)
         async with serve(config, is_hurried) as node:
+            for warning in security.list_warnings():
+                log.warning("%s", warning)
             if config.ready_fd is not None:
                 with contextlib.suppress(OSError):  # Writing to --ready-fd fails if the supervisor has stopped waiting.
                     os.write(config.ready_fd, b"\n")
@@ -101,25 +102,18 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 async def serve(config: DaemonConfig, is_hurried: Callable[[], bool] = lambda: False) -> AsyncIterator[CachePool]:
     """Run a sidecar inside this context, and yield its primary pool, the one that exists from start-up.
 
-    On exit, the disk and object tiers save the blocks that they lack, while they make progress and ``is_hurried()`` is False.
+    It uses the process's credentials, which :func:`run` chooses. On exit, the disk and object tiers save the blocks that
+    they lack, while they make progress and ``is_hurried()`` is False.
     """
     config = complete_addresses(config)
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
-    await configure_member(config.mtls_dir)
-    _require_credentials(config)
     _warn_if_hidden(config)
     async with contextlib.AsyncExitStack() as stack:
         sidecar = Sidecar(_with_defaults(config), stack)
         sidecar.is_hurried = is_hurried
         async with sidecar.running() as node:
             yield node
-
-
-def _require_credentials(config: DaemonConfig) -> None:
-    """Refuse to open plaintext ports for a router that will not admit this sidecar."""
-    if security.is_network_directory(config.directory) and security.get_credentials() is None and not config.insecure:
-        raise ConfigError(f"the sidecar needs a token to join the router at {redact(config.directory)}", hint=REMEDIES)
 
 
 def _require_writable(ready_fd: int) -> None:

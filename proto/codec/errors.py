@@ -32,8 +32,9 @@ _HANDSHAKE_FAILURE = re.compile(
     r"failed to connect.* ipv[46]:.*(handshake failed|closed|reset|broken pipe|verification)", re.IGNORECASE
 )
 _HANDSHAKE_HINT = (
-    "If either side uses KVFERRY_TOKEN or --mtls-dir, both need a current certificate from the same CA. A router that loses its "
-    "state directory creates another CA. The peer logs the reason."
+    "Both sides need a current certificate from the same CA, so give each the fleet's KVFERRY_TOKEN or --mtls-dir. On a trusted "
+    "network, set KVFERRY_INSECURE=1 on both instead. A router that loses its state directory creates another CA. The peer logs "
+    "the reason."
 )
 
 CODES: dict[Reason, grpc.StatusCode] = {

@@ -222,14 +222,15 @@ async def stream(
             running.cancel()
 
 
-def bind(server: grpc.aio.Server, address: str, advertise: str = "", *, flag: str = "") -> str:
+def bind(server: grpc.aio.Server, address: str, advertise: str = "", *, flag: str = "", checks_keys: bool = False) -> str:
     """Listen on ``HOST:PORT`` or ``unix:PATH``, and return the target for clients. Raises ConfigError if binding fails.
 
     Port 0 selects a free port. ``advertise`` overrides the returned target; port 0 in it stands for the bound port.
     A TCP port requires mTLS if the process has credentials. A Unix socket relies on its file permissions.
-    ``flag`` names the setting that the address comes from, for the error.
+    ``flag`` names the setting that the address comes from, for the error. A server that ``checks_keys`` authenticates its
+    callers itself, and uses no mTLS.
     """
-    credentials = security.get_credentials()
+    credentials = None if checks_keys else security.get_credentials()
     try:
         if credentials is None or address.startswith("unix:"):
             port = server.add_insecure_port(address)
@@ -240,8 +241,6 @@ def bind(server: grpc.aio.Server, address: str, advertise: str = "", *, flag: st
     if address.startswith("unix:"):
         return address
     bound_host = address.rpartition(":")[0]
-    if credentials is None:
-        security.warn_if_exposed(f"{bound_host}:{port}")
     warn_if_local_name(bound_host, flag or "the listener")
     host, _, wanted = (advertise or address).rpartition(":")
     return f"{host}:{port if wanted == '0' else wanted}"

@@ -394,10 +394,9 @@ class AdminService:
         self._track_health()
         config = self._config
         members = await self.fleet.select()
-        addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
         incidents = (each.summary for each in self.links.tracker.incidents.list_open())
         reloads = (f"The router's {failure}" for failure in self._metrics.list_reload_failures())
-        exposures = list_warnings(addresses)
+        exposures = list_warnings()
         expiries = list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures

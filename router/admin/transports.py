@@ -34,7 +34,7 @@ _HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 def create_grpc_handlers(service: AdminService, authenticator: Authenticator) -> list[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
     def identify(call: rpc.Call) -> Principal:
         # mTLS admits only certificates that may also control the sidecars directly.
-        return Principal(call.caller, KeyRole.ADMIN) if call.caller else authenticator.authenticate(call.headers)
+        return Principal(call.caller, KeyRole.ADMIN) if call.caller else authenticator.authenticate_admin_call(call.headers)
 
     async def serve(method: str, request: Message, call: rpc.Call) -> Message:
         with _convert_access_errors():

@@ -54,6 +54,7 @@ _PUBLIC_PATH = re.compile(r"/|/(health|ready|metrics|admin|admin/[\w.-]+\.(js|cs
 # About 200 keys, which take a few milliseconds to parse.
 _MAX_INLINE_BYTES = 16 << 10
 _POLL_SECONDS = 0.5
+_NEEDS_ADMIN_KEY = "this request needs the router's admin key, by default admin-key in its state directory"
 _ANONYMOUS = Principal()
 _ADMIN = Principal("admin", KeyRole.ADMIN)
 _PRINCIPAL = web.RequestKey("principal", Principal)
@@ -66,7 +67,7 @@ class StateKeys:
 
     Attributes:
         admin_key: Valid beside any ``--admin-key``. Empty with ``--api-keys-file``, which must list every key.
-        order_key: Signs the weight orders that instances keep for a restarted router. No engine has it.
+        order_key: Signs the weight orders and withdrawals that instances keep for a restarted router. No engine has it.
         audit_key: The one in the fleet's join tokens.
         takes_tokens: Whether the fleet is closed by a token. Reading the admin API then needs a key too.
     """
@@ -155,6 +156,13 @@ class Authenticator:
             raise AccessError(401, "the API key is not valid")
         raise AccessError(401, "this request needs an API key; send it as Authorization: Bearer KEY")
 
+    def authenticate_admin_call(self, metadata: Mapping[str, str]) -> Principal:
+        """Return the caller of the gRPC admin API. Raises AccessError if it needs a key, by the same rule as over HTTP."""
+        principal = self.authenticate(metadata)
+        if principal is _ANONYMOUS and self.state.takes_tokens:
+            raise AccessError(401, _NEEDS_ADMIN_KEY)
+        return principal
+
     def get_audit_key(self) -> str:
         """Return the key that signs audit requests to the engines. It is empty if the router has none."""
         if self.state.audit_key:
@@ -200,7 +208,7 @@ class Authenticator:
             if _is_public(request):
                 del request[_PRINCIPAL]  # /ready then leaves out its details.
             elif _is_admin_api(request):
-                raise AccessError(401, "this request needs the router's admin key, by default admin-key in its state directory")
+                raise AccessError(401, _NEEDS_ADMIN_KEY)
         if principal is _ANONYMOUS or _is_public(request):
             return
         principal.require(KeyRole.VIEWER if _is_admin_api(request) else KeyRole.USER)

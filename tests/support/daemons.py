@@ -32,11 +32,14 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.tls import SecureChannel
 from kvferry.router.main import DirectoryService
+from kvferry.security import get_credentials
 from kvferry.transfer.native import Doorbell
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, Role
 from kvferry.workers.attachment import attach_memory
+from tests.support.credentials import join_local_fleet
 from tests.support.preloading import preload_sidecar
 
 __all__ = [
@@ -95,7 +98,11 @@ async def workers_listed(folder: FilePath, count: int) -> None:
 
 def _connect(target: str) -> grpc.aio.Channel:
     """As ``rpc.connect``, but with more patience for a daemon that stands still. Of two values for an option the first counts."""
-    return grpc.aio.insecure_channel(target, options=(("grpc.min_reconnect_backoff_ms", 20_000), *rpc._OPTIONS))
+    options = (("grpc.min_reconnect_backoff_ms", 20_000), *rpc._OPTIONS)
+    credentials = get_credentials()
+    if credentials is None or target.startswith("unix:"):
+        return grpc.aio.insecure_channel(target, options=options)
+    return SecureChannel(target, credentials, options)
 
 
 @contextlib.asynccontextmanager
@@ -184,6 +191,7 @@ class Daemon(Control):
         self, name: str, folder: FilePath, directory: str, *flags: str, pool_bytes: int = 64 << 10, within: Sequence[str] = ()
     ) -> None:
         super().__init__(name, folder)
+        join_local_fleet()
         self.log = folder / f"{name}.log"
         own = (f"--node={name}", f"--socket-dir={self.socket_dir}", f"--directory={directory}", f"--pool-bytes={pool_bytes}")
         self._command = [*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags]

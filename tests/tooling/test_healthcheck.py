@@ -14,6 +14,9 @@ import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from kvferry.security import PeerRole
+from kvferry.security.issuer import create_private_credentials
+
 DOCKER = Path(__file__).parents[2] / "docker"
 PATIENTLY = "import healthcheck, sys; healthcheck.TIMEOUT_SECONDS = 30; sys.exit(healthcheck.main())"
 
@@ -43,7 +46,9 @@ def grpc_target() -> Iterator[str]:
     service = health.HealthServicer()
     service.set("", health_pb2.HealthCheckResponse.SERVING)
     health_pb2_grpc.add_HealthServicer_to_server(service, server)
-    port = server.add_insecure_port("127.0.0.1:0")
+    bundle = create_private_credentials(PeerRole.SIDECAR).get()  # As by default, the check has no certificate.
+    credentials = grpc.ssl_server_credentials([(bundle.key, bundle.chain)], bundle.ca, require_client_auth=True)
+    port = server.add_secure_port("127.0.0.1:0", credentials)
     server.start()
     yield f"127.0.0.1:{port}"
     server.stop(None).wait()

@@ -35,7 +35,7 @@ __all__ = ["MIXED_HINT", "Cipher", "authenticate_client", "authenticate_client_i
 
 T = TypeVar("T")
 
-MIXED_HINT = "Set KVFERRY_TOKEN or --mtls-dir on both sides or on neither."
+MIXED_HINT = "Give both sides the fleet's KVFERRY_TOKEN or --mtls-dir or, on a trusted network, KVFERRY_INSECURE=1."
 
 _RECORD_HEADER = struct.Struct("!BHH")  # A TLS record starts with its content type, version and length.
 _CONTENT_TYPES = range(20, 24)

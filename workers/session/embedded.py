@@ -26,6 +26,7 @@ from kvferry.common.supervisor import restarting
 from kvferry.errors import ConfigError, Stage, Where
 from kvferry.kvstore.numa import reset_memory_policy
 from kvferry.kvstore.progress import extend_wait
+from kvferry.security.tokens import TOKEN_VARIABLE
 from kvferry.workers.session import guard
 from kvferry.workers.session.sidecar_options import format_flags, format_value, name_settings, normalize_options
 
@@ -42,8 +43,6 @@ The sidecar gets them as environment variables, because flags are visible in ps.
 # The default options of a sidecar that the Python client starts for itself. It uses little memory at first. Its KV store is
 # allocated on first use, and its pool for transfers grows when the client registers a KV cache.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
-# The only variables that configure a client's sidecar. They say how it is admitted to a fleet.
-_ACCESS_VARIABLES = ("KVFERRY_TOKEN", "KVFERRY_INSECURE")
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
 # The longest parent directory that leaves room for a pool's sockets within the length limit of a Unix socket path.
 _MAX_PARENT_BYTES = 60
@@ -211,7 +210,7 @@ class EmbeddedSidecar(SidecarProcess):
         self.socket_dir = Path(str(given.get("socket_dir", scratch))).expanduser()
         merged = _CLIENT_DEFAULTS | given | {"socket_dir": self.socket_dir}
         wanted = {name: value for name, value in merged.items() if value is not False}
-        access = {name: os.environ[name] for name in _ACCESS_VARIABLES if name in os.environ}
+        access = {TOKEN_VARIABLE: os.environ.get(TOKEN_VARIABLE, "")}
         super().__init__(wanted, environment_of_children() | access, scratch if self.socket_dir == scratch else None)
 
     async def start(self) -> None:

@@ -13,6 +13,8 @@ from kvferry.control import OpenRank, RankPools
 from kvferry.kvstore.socket_paths import allow_sidecar
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.workers.attachment import request_pool
 
 __all__ = ["RankEndpoint", "Services"]
@@ -45,6 +47,7 @@ class RankEndpoint:
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
         """Call another engine's sidecar at HOST:PORT."""
         await self._peers.close_idle(())
+        use_local_credentials(PeerRole.SIDECAR, may_be_alone=True)
         return await rpc.call(self._peers.to(address), method, request, seconds, f"engine at {address}")
 
     async def close(self, seconds: float = 0.0) -> None:

@@ -49,6 +49,7 @@ A container's own variable replaces this one. Arguments: root, the container's v
 - {name: KVFERRY_MTLS_DIR, value: /run/secrets/mtls}
 {{- else -}}
 {{- $url = print "redis" $url -}}
+- {name: KVFERRY_INSECURE, value: "1"}
 {{- end }}
 - {name: KVFERRY_DIRECTORY, value: {{ .Values.redis.external.url | default $url | quote }}}
 - {name: KVFERRY_LOG_FORMAT, value: {{ .Values.logFormat }}}

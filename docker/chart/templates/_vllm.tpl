@@ -67,6 +67,9 @@ args:
 {{- /* A headless node refuses the --api-server-count that engine.args may have for the leader. */}}
 finalArgs: {{ .isLeader | ternary "[]" "[--headless, --api-server-count=0]" }}
 env:
+  {{- if not (include "kvferry.hasTls" .root) }}
+  - {name: KVFERRY_INSECURE, value: "1"}
+  {{- end }}
   - {name: VLLM_HOST_IP, value: $(POD_IP)}
   {{- if and $values.model.fastokens (not (include "kvferry.variable" (list $engine.env "VLLM_USE_FASTOKENS"))) }}
   - {name: VLLM_USE_FASTOKENS, value: "1"}

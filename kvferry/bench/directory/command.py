@@ -43,6 +43,8 @@ from kvferry.kvstore.directory.sparse_contents import SparseContents
 from kvferry.kvstore.pool import BlockPool
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId
 
 __all__ = ["DirectoryRow", "run"]
@@ -212,6 +214,7 @@ def _make_node(number: int) -> NodeInfo:
 @asynccontextmanager
 async def _open_backend(against: str) -> AsyncIterator[_Backend]:
     """Open a directory backend. If it needs a server process, start one and kill it on exit."""
+    use_local_credentials(PeerRole.SIDECAR)
     if against == "embedded":
         yield _Backend(EmbeddedDirectory(SystemClock()), os.getpid())
         return

@@ -35,6 +35,8 @@ from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 
 __all__ = ["Row", "run"]
 
@@ -104,6 +106,7 @@ def run(config: BenchReuseConfig) -> int:
 @asynccontextmanager
 async def _open_backend(target: str) -> AsyncIterator[tuple[Directory, ReferenceBackend]]:
     """Open an in-process backend. Unlike the HTTP API, it lets the benchmark choose the workers for a request."""
+    use_local_credentials(PeerRole.ROUTER)
     directory = GrpcDirectory(target, _TIMEOUT_SECONDS)
     clock = SystemClock()
     metrics = Metrics()

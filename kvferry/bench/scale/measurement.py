@@ -22,6 +22,8 @@ from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.launch.cluster import free_port
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 
 _HOST = "127.0.0.1"
 _CALL_SECONDS = 60.0
@@ -139,6 +141,7 @@ class _Measurement:
         self._rounds.setdefault(operation, []).append(cost)
 
     async def _start_router(self) -> None:
+        use_local_credentials(*PeerRole)
         flags = [f"--host={_HOST}", f"--port={free_port(_HOST, 0)}", f"--directory-listen=unix:{self._run_dir}/directory.sock"]
         self._router = await ProbedProcess.start(self._stack, self._run_dir, "router", "router", *flags)
         await self._router.take_max_stall()  # It responds once its directory listens.

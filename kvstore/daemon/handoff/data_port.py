@@ -9,7 +9,6 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from kvferry import security
 from kvferry.common import open_files
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.listen_errors import explain_listen_failure
@@ -51,8 +50,6 @@ class DataPort:
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
-        if security.get_credentials() is None:
-            security.warn_if_exposed(self.listen)
 
     @restarting("the data port")
     async def run(self, list_nodes: Callable[[], Sequence[BasePool]]) -> None:

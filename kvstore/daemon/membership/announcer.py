@@ -12,7 +12,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.common.supervisor import essential, restarting
 from kvferry.common.waiting import wait_for_event
-from kvferry.errors import KvferryError, OverloadedError
+from kvferry.errors import KvferryError, OverloadedError, Reason
 from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey, Fingerprint
 from kvferry.kvstore.daemon.blocks.pending_writes import PendingWrites, Write
 from kvferry.kvstore.daemon.blocks.store import Store
@@ -86,12 +86,15 @@ class Announcer:
         """Renew the node's directory entry until cancelled."""
         pause = ANNOUNCE_SECONDS
         failing = False
+        causes: set[tuple[Reason, str]] = set()
         while True:
             self._changed.clear()
             try:
                 await self._directory.announce(self._describe(), TTL_SECONDS)
             except KvferryError as error:
-                if not failing:
+                # A router that returns with another CA fails differently from one that is down, so each cause is logged.
+                if (error.reason, error.hint) not in causes:
+                    causes.add((error.reason, error.hint))
                     log.warning("cannot announce this node, retrying: %s", error)
                 pause = double_delay(pause if failing else 0, _FIRST_RETRY_SECONDS, ANNOUNCE_SECONDS)
                 failing = True
@@ -100,6 +103,7 @@ class Announcer:
                     log.info("announced again")
                 pause = self._choose_interval()
                 failing = False
+                causes.clear()
             await wait_for_event(self._changed, pause)
 
     def _choose_interval(self) -> float:

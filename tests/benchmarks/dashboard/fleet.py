@@ -30,6 +30,8 @@ from kvferry.launch.cluster import free_port
 from kvferry.launch.http import get
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Pin, RequestId, Role, decode_owner, prefill_owner
 
@@ -55,6 +57,7 @@ class SimulatedCluster:
 @contextlib.contextmanager
 def simulated_cluster(num_nodes: int, num_blocks: int) -> Iterator[SimulatedCluster]:
     """Run a cluster that caches ``num_blocks`` blocks in all, once its directory has them."""
+    use_local_credentials(PeerRole.SIDECAR)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     with tempfile.TemporaryDirectory() as folder, _run_router(Path(folder)) as cluster, asyncio.Runner() as runner:

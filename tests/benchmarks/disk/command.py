@@ -34,6 +34,8 @@ from kvferry.kvstore.disk.records import RECORD_BYTES
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.types import BlockId, OwnerId, Role
 from kvferry.workers.attachment import attach_memory
 from kvferry.workers.session.embedded import EmbeddedSidecar
@@ -178,6 +180,7 @@ class _Worker:
 @contextlib.asynccontextmanager
 async def _attach(layout: Layout, disk_dir: Path) -> AsyncIterator[_Worker]:
     """Start a sidecar whose pool and disk tier each hold the layout's blocks, and attach to it."""
+    use_local_credentials(PeerRole.ADMIN)
     disk_bytes = layout.blocks * (measure_slot(layout.block_bytes) + RECORD_BYTES)
     options = {"store_bytes": 0, "grow_pool": False, "pool_bytes": layout.pool_bytes, "disk_bytes": disk_bytes}
     async with contextlib.AsyncExitStack() as stack:

@@ -20,6 +20,8 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.kvstore.directory import Directory
 from kvferry.launch.cluster import free_port
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from tests.benchmarks.fleet.engines import MockEngines
 from tests.benchmarks.fleet.sidecars import MockSidecar
 
@@ -60,6 +62,7 @@ class Deployment:
         await wait_until(is_up, "Redis did not start")
 
     async def start_instances(self, num_instances: int, cache_tokens: int) -> None:
+        use_local_credentials(PeerRole.SIDECAR)
         self.engines = MockEngines(num_instances, cache_tokens)
         self._engine_port = await self._stack.enter_async_context(listen(self.engines.application))
         self._stack.callback(asyncio.create_task(self.engines.change_caches()).cancel)

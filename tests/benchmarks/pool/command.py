@@ -25,6 +25,8 @@ from kvferry.launch.cluster import run_directory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.main import DirectoryService
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from tests.benchmarks.pool.config import BenchPoolConfig
 from tests.benchmarks.pool.traffic import LAYOUT, MAX_PROMPT_BLOCKS, CountingDirectory, Engine, draw_requests
 
@@ -94,6 +96,7 @@ class _Sidecar:
 
 
 async def _measure(config: BenchPoolConfig, run_dir: Path) -> Result:
+    use_local_credentials(PeerRole.ROUTER)
     async with AsyncExitStack() as stack:
         directory = CountingDirectory()
         server = await rpc.new_server([DirectoryService(directory).handlers()])

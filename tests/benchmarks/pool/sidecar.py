@@ -14,6 +14,8 @@ import time
 from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 
 _TICK_SECONDS = 0.001
 
@@ -37,6 +39,7 @@ class _Stalls:
 
 
 async def _serve(config: DaemonConfig) -> None:
+    use_local_credentials(PeerRole.SIDECAR)
     async with serve(config):
         print(flush=True)
         await asyncio.to_thread(sys.stdin.readline)

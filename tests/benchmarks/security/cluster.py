@@ -54,6 +54,8 @@ async def start(config: BenchSecurityConfig, *, is_secure: bool) -> AsyncIterato
         if is_secure:
             trust.load_verify_locations(cadata=_write_credentials(run_dir, key))
             specs = [_secure(spec, run_dir) for spec in specs]
+        else:
+            specs = [replace(spec, environment=(("KVFERRY_INSECURE", "1"),)) for spec in specs]
         cluster = Cluster(list(map(_replace_worker, specs)), run_dir, lambda event: print(event, file=sys.stderr))
         await cluster.start()
         try:

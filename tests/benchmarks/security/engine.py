@@ -7,7 +7,6 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from kvferry import security
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.options import parse
 from kvferry.common.protocol.generation import FinishReason, Token
@@ -19,6 +18,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.security.members import configure_member
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment, keep_attached
@@ -72,7 +72,7 @@ class _Engine:
 
 
 async def _serve(config: WorkerConfig) -> None:
-    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
+    await configure_member(config.mtls_dir)
     engine = _Engine()
     server = await rpc.new_server([[(api.PREFILL, engine.prefill), (api.DECODE, engine.decode)]])
     target = rpc.bind(server, config.listen)

@@ -4,9 +4,8 @@ from tests.support.certificates import Pki
 
 
 @pytest.fixture(autouse=True)
-def _isolate_credentials(monkeypatch):
-    """Undo ``security.configure`` after each test, and notice changed files without delay."""
-    monkeypatch.setattr("kvferry.security.credentials._credentials", None)
+def _reload_at_once(monkeypatch):
+    """Notice changed files without delay."""
     monkeypatch.setattr("kvferry.security.reloading._CHECK_SECONDS", 0)
 
 

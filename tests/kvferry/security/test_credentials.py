@@ -64,10 +64,10 @@ def test_bad_update_keeps_the_previous_certificate_and_warns_once(pki, tmp_path,
     shutil.copy(pki / "admin/tls.key", mount / "tls.key")
     assert credentials.get() is credentials.get() is first
     assert caplog.text.count("key values mismatch") == 1
-    assert "was not loaded" in security.list_warnings([])[0]
+    assert "was not loaded" in security.list_warnings()[0]
     mount_secret(Pki(tmp_path / "next") / "router", mount)
     assert credentials.get().ca != first.ca
-    assert security.list_warnings(["10.0.0.1:7000"]) == []
+    assert security.list_warnings() == []
 
 
 def test_files_that_change_during_a_load_are_read_again(tmp_path):
@@ -81,21 +81,14 @@ def test_files_that_change_during_a_load_are_read_again(tmp_path):
     assert Reloading([path], parse).get() == "newer"
 
 
-def test_plaintext_warning_lists_only_reachable_addresses():
-    local = ["127.0.0.1:1#store0", "[::1]:1", "localhost:1", "unix:/run/x", ""]
-    assert security.list_warnings(local) == []
-    [warning] = security.list_warnings([*local, "0.0.0.0:1", "pod:2", "pod:2#rank1"])
-    assert "reaches 0.0.0.0:1, pod:2 can" in warning
-
-
-def test_doctor_reports_plaintext_invalid_and_expiring_certificates(pki):
-    assert "loopback" in mtls.examine(None, ["127.0.0.1", ""]).why
-    exposed = mtls.examine(None, ["10.0.0.1:7000"])
-    assert "any host" in exposed.why
-    assert not exposed.prevents_serving
-    assert mtls.examine(pki / "expired", []).prevents_serving
+def test_doctor_reports_missing_invalid_and_expiring_certificates(pki):
+    without_token = mtls.examine(None, has_other_hosts=True)
+    assert "KVFERRY_TOKEN" in without_token.hint
+    assert not without_token.prevents_serving
+    assert "has the role sidecar" in mtls.examine(None, has_other_hosts=False).why
+    assert mtls.examine(pki / "expired", has_other_hosts=False).prevents_serving
     pki.authority.issue(pki / "admin", "ops", [PeerRole.ADMIN.dns_name], timedelta(seconds=30))
-    row = mtls.examine(pki / "admin", [])
+    row = mtls.examine(pki / "admin", has_other_hosts=False)
     assert "ops has the role admin" in row.why
     assert "Renew it" in row.hint
 

@@ -153,11 +153,3 @@ async def test_periodic_reconnection_loses_no_call_and_locks_out_a_peer_that_is_
         mount_secret(successor / "sidecar", mount)
         with pytest.raises(PeerUnavailableError):
             await call_until(channel, 10)
-
-
-async def test_plaintext_listener_is_reported_with_the_port_that_it_has_bound(monkeypatch):
-    reported = []
-    monkeypatch.setattr(security, "warn_if_exposed", reported.append)
-    async with serving(None, (ECHO, name_caller), address="127.0.0.1:0") as target:
-        assert not target.endswith(":0")
-        assert reported == [target]

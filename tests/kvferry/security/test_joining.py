@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from kvferry.cli import main
-from kvferry.config import DaemonConfig, RouterConfig
+from kvferry.config import RouterConfig
 from kvferry.config.common import Common
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.daemon.main import serve
 from kvferry.router.api.joins import serve_joins
 from kvferry.router.credentials import RouterCredentials, choose_join_listen
 from kvferry.security import PeerRole, joining
 from kvferry.security.issuer import Issuer
 from kvferry.security.local_routers import LocalRouter, choose_router, identify_network, list_routers, publish_router
+from kvferry.security.members import configure_member
 from kvferry.security.state import StateDirectory
 from kvferry.security.tokens import JoinToken, read_token
 from kvferry.workers.audit.orders import read_key
@@ -176,7 +176,9 @@ def test_routers_that_start_together_agree_on_private_secrets(state):
         ({}, ""),
         ({"directory_listen": "192.0.2.1:7000"}, "192.0.2.1:7001"),
         ({"directory_listen": "[::]:7000"}, "[::]:7001"),
-        ({"directory_listen": "192.0.2.1:7000", "insecure": True}, ""),
+        ({"directory_listen": "127.0.0.1:7000"}, ""),
+        ({"directory": "redis://:a/b#c@d?e@localhost"}, ""),
+        ({"directory": "redis+cluster://127.0.0.1:1,127.0.0.1:2?password=ab"}, ""),
         ({"directory_listen": "192.0.2.1:7000", "mtls_dir": Path("certs")}, ""),
         ({"directory": "redis://redis", "join_listen": "192.0.2.1:7001"}, "192.0.2.1:7001"),
     ],
@@ -185,15 +187,15 @@ def test_router_takes_tokens_if_its_directory_is_on_the_network(options, expecte
     assert choose_join_listen(RouterConfig(**options)) == expected
 
 
-async def test_sidecar_without_a_token_refuses_a_router_on_the_network_and_names_both_remedies(tmp_path):
+@pytest.mark.parametrize("directory", ["192.0.2.1:7000", "redis://192.0.2.1"])
+async def test_sidecar_without_a_token_refuses_a_directory_on_the_network_and_names_both_remedies(directory):
     with pytest.raises(ConfigError, match=r"KVFERRY_TOKEN.*KVFERRY_INSECURE=1"):
-        async with serve(DaemonConfig(socket_dir=tmp_path, directory="192.0.2.1:7000")):
-            pass
+        await configure_member(None, directory)
 
 
 def test_admin_key_is_offered_only_to_a_running_router_of_this_host(state):
     router = LocalRouter(
-        "http://127.0.0.1:8080", ("127.0.0.1", "localhost"), identify_network(), takes_admin_key=True, takes_tokens=True
+        "http://127.0.0.1:8080", ("127.0.0.1", "localhost"), identify_network(), takes_admin_key=True, uses_ca=True
     )
     with publish_router(state, router):
         [path] = state.path.glob("router-*")

@@ -18,8 +18,10 @@ from kvferry.proto.codec.admin import METHODS
 from kvferry.proto.daemon_pb2_grpc import DaemonServiceStub
 from kvferry.proto.directory_pb2_grpc import DirectoryServiceStub
 from kvferry.router.admin.control.plane import ACTIONS
+from kvferry.security.credentials import install
 from tests.fakes.cluster import eventually
 from tests.router.admin.api_rig import KEY, QUERY, TOKENS, admin_api
+from tests.support.credentials import restoring_credentials
 from tests.support.daemons import LAYOUT
 
 
@@ -69,6 +71,7 @@ async def test_one_block_key_addresses_a_prefix_on_all_ranks(tmp_path, caplog):
         assert await admin.count_cached() == [3, 3, 0, 0]
 
 
+@pytest.mark.usefixtures("local_fleet")
 async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_callers(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     async with admin_api(tmp_path) as admin:
@@ -96,8 +99,10 @@ async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_calle
         for fields in ({"key": keys[0][:12]}, {"keys": [base64.b64decode(keys[0][:12])]}, {"keys": [keys[0].encode()]}):
             [replica] = (await DirectoryServiceStub(admin.channel).Locate(directory_pb2.LocateRequest(**fields))).replicas
             assert (replica.address.node, replica.blocks) == ("a.store0", 6)
-        with pytest.raises(UnauthenticatedError):
-            await asyncio.to_thread(blocks.run, ["pin", keys[0], f"--router={admin.router.url}"])
+        with restoring_credentials():
+            install(None)  # A certificate would do instead of the key.
+            with pytest.raises(UnauthenticatedError):
+                await asyncio.to_thread(blocks.run, ["pin", keys[0], f"--router={admin.router.url}"])
         for flags in ([f"--admin-key={KEY}"], [f"--daemon={control}"]):
             assert await asyncio.to_thread(blocks.run, ["pin", keys[0], "--json", f"--router={admin.router.url}", *flags]) == 0
             assert json.loads(capsys.readouterr().out) == [{"node": "a", "error": None, "blocks": 6}]

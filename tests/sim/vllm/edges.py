@@ -142,6 +142,7 @@ def replace_edges(world):
         (attachment, "explain_denied", _ignore),
         (endpoint.RankEndpoint, "_listen", _skip),
         (endpoint, "allow_sidecar", _ignore),
+        (endpoint, "use_local_credentials", lambda *_, **__: None),  # Simulated sockets have no TLS.
         (store_rank, "identify_socket", lambda _: (1,)),
         (store_scheduler, "identify_socket", lambda _: (1 + world.plan.has_remote_ranks,)),
         (base, "DoorbellReader", lambda *_: _NO_DOORBELL),

@@ -104,15 +104,16 @@ def test_each_listener_on_a_name_that_resolves_to_loopback_says_so(site):
     node = add_node(site, router, "node")
     router_flags = ("--host=head", "--directory-listen=head:7000", "--admin-listen=head:7001")
     node_flags = ("--listen=node:0", "--data-listen=node:0", "--metrics-listen=node:9400")
-    router.start(*KVFERRY, "router", *router_flags, "--insecure")
+    insecure = os.environ | {"KVFERRY_INSECURE": "1"}
+    router.start(*KVFERRY, "router", *router_flags, env=insecure)
     node.start(
         *KVFERRY,
         "daemon",
         *node_flags,
-        "--insecure",
         "--directory=head:7000",
         f"--socket-dir={node.folder}/s",
         "--pool-bytes=1MiB",
+        env=insecure,
     )
     site.wait_for(lambda: "admin API on" in router.log.read_text() and "cannot announce" in node.log.read_text())
     for host, flags in ((router, router_flags), (node, node_flags)):

@@ -149,9 +149,9 @@ async def test_http_port_refuses_missing_and_invalid_keys(cluster):
     await wait_for(lambda: responds(key, 401, "not valid"), "the withdrawn key is refused")
 
 
-async def test_only_plaintext_listeners_warn(cluster):
-    assert [host.name for host in (*cluster.routers, *cluster.instances) if "plaintext" in host.log.read_text()] == []
+async def test_only_a_process_that_has_mtls_switched_off_warns(cluster, monkeypatch):
+    assert [host.name for host in (*cluster.routers, *cluster.instances) if "mTLS is off" in host.log.read_text()] == []
+    monkeypatch.setenv("KVFERRY_INSECURE", "1")
     with cluster.network.add_host("open") as host:
-        async with logging(host, f"plaintext on {host.ip}:1"), logging(host, f"plaintext on {host.ip}:2"):
-            flags = (f"--listen={host.ip}:1100", f"--data-listen={host.ip}:2200", "--pool-bytes=1MiB")
-            host.start_kvferry("daemon", f"--socket-dir={cluster.folder}/open", *flags)
+        async with logging(host, "mTLS is off"):
+            host.start_kvferry("daemon", f"--socket-dir={cluster.folder}/open", "--pool-bytes=1MiB")

@@ -9,6 +9,7 @@ import pytest
 from tokenizers import Tokenizer, models
 
 from tests.fakes import mock_engine
+from tests.support import ports
 from tests.support.readme_fleets import KVFERRY, ReadmeFleet
 from tests.support.sites import Site
 
@@ -17,21 +18,6 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.getuid() != 0, reason="needs namespaces: run make test-net"),
 ]
-
-# Prints the ports among the arguments that answer a gRPC health check in plaintext, or in TLS without a certificate.
-LIST_OPEN_GRPC_PORTS = """
-import contextlib, grpc, pathlib, sys
-tls = grpc.ssl_channel_credentials(pathlib.Path(sys.argv[1]).read_bytes())
-for address in sys.argv[2:]:
-    channels = [grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)])]
-    for role in ("router", "sidecar"):
-        options = [("grpc.enable_http_proxy", 0), ("grpc.ssl_target_name_override", f"{role}.kvferry.internal")]
-        channels.append(grpc.secure_channel(address, tls, options))
-    for channel in channels:
-        with channel, contextlib.suppress(grpc.RpcError):
-            channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=10)
-            print(address)
-"""
 
 
 @pytest.fixture(scope="module")
@@ -79,6 +65,12 @@ def wait_for_handoff(site, head):
     assert summary["prefill"] == "prefill"
 
 
+def describe_ports(host, fleet):
+    """Return what a peer without credentials gets from each port that listens on ``host``."""
+    addresses = [line.split()[3].replace("*", host.ip) for line in host.run("ss", "-Hltn").splitlines()]
+    return json.loads(host.run(sys.executable, "-m", ports.__name__, fleet.head.folder / "state/ca/tls.crt", *addresses))
+
+
 def fetch_status(host, url, *flags):
     return host.run("curl", "--silent", "--noproxy", "*", "--output", "/dev/null", "--write-out", "%{http_code}", *flags, url)
 
@@ -115,19 +107,16 @@ def test_neither_a_missing_key_nor_a_wrong_one_nor_the_token_commands_the_router
 def test_sidecar_without_a_token_is_not_listed(site, fleet, stranger):
     daemon = ("daemon", "--node=stranger", f"--directory={fleet.directory}", f"--socket-dir={stranger.folder}/s")
     assert "KVFERRY_INSECURE=1" in run_failing(stranger, *daemon)
-    stranger.start(*KVFERRY, *daemon, "--insecure", "--pool-bytes=1MiB")
+    stranger.start(*KVFERRY, *daemon, "--pool-bytes=1MiB", env=os.environ | {"KVFERRY_INSECURE": "1"})
     site.wait_for(lambda: "KVFERRY_TOKEN" in stranger.log.read_text())
     assert "node=stranger" not in fleet.head.log.read_text()
 
 
 def test_every_listening_port_needs_credentials_except_for_inference_health_and_metrics(fleet):
-    ca = fleet.head.folder / "state/ca/tls.crt"
-    for host in (fleet.head, *fleet.nodes):
-        addresses = [line.split()[3] for line in host.run("ss", "-Hltn").splitlines()]
-        # The router has HTTP, the directory, joins and the admin API. A node has control, data and its engine.
-        assert len(addresses) == (4 if host is fleet.head else 3)
-        reachable = [each.replace("*", host.ip) for each in addresses]
-        assert host.run(sys.executable, "-c", LIST_OPEN_GRPC_PORTS, ca, *reachable) == ""
+    admin = "admin gRPC: read UNAUTHENTICATED, erase UNAUTHENTICATED"
+    assert describe_ports(fleet.head, fleet) == ["HTTP: /health /metrics /v1/models", "HTTPS: /ca", admin, ports.NOTHING]
+    for node in fleet.nodes:
+        assert describe_ports(node, fleet) == ["data: requires mTLS", ports.NOTHING, ports.NOTHING]
     node = fleet.nodes[0]
     paths = ("/health", "/metrics", "/v1/models", "/admin", "/admin/state.json")
     assert [fetch_status(node, fleet.url + path) for path in paths] == ["200", "200", "200", "200", "401"]
@@ -139,11 +128,11 @@ def test_one_variable_opens_a_fleet_and_status_says_so(site, model, fleet):
     head = site.add_host("open")
     environment = os.environ | {"KVFERRY_INSECURE": "1"}
     head.start(*KVFERRY, "router", "--port=8080", f"--directory-listen={head.ip}:7000", env=environment)
-    start_pair(site, model, f"{head.ip}:7000", KVFERRY_INSECURE="1")
+    prefill, _ = start_pair(site, model, f"{head.ip}:7000", KVFERRY_INSECURE="1")
     wait_for_handoff(site, head)
     assert "mTLS is off" in head.run(*KVFERRY, "status", check=False)
-    ca = fleet.head.folder / "state/ca/tls.crt"
-    assert head.run(sys.executable, "-c", LIST_OPEN_GRPC_PORTS, ca, f"{head.ip}:7000").split() == [f"{head.ip}:7000"]
+    assert "gRPC: open" in describe_ports(head, fleet)
+    assert describe_ports(prefill, fleet) == ["data: open", "gRPC: open", "gRPC: open"]
 
 
 def test_two_routers_on_redis_take_one_token(site, model, tmp_path):
@@ -152,8 +141,7 @@ def test_two_routers_on_redis_take_one_token(site, model, tmp_path):
     heads = [site.add_host(name) for name in ("first", "second")]
     environment = os.environ | {"KVFERRY_STATE_DIR": str(tmp_path / "state")}
     for head in heads:
-        flags = ("--port=8080", f"--directory=redis://{store.ip}", f"--join-listen={head.ip}:7001")
-        head.start(*KVFERRY, "router", *flags, env=environment)
+        head.start(*KVFERRY, "router", "--port=8080", f"--directory=redis://{store.ip}", env=environment)
     site.wait_for(lambda: all("serving on" in head.log.read_text() for head in heads))
     code = heads[0].run(*KVFERRY, "token", env=environment).partition("@")[0]
     start_pair(site, model, f"redis://{store.ip}", KVFERRY_TOKEN=f"{code}@{heads[0].ip}:7001,{heads[1].ip}:7001")

@@ -17,6 +17,7 @@ def network(tmp_path_factory):
 
 
 @pytest.fixture
-def site(network, tmp_path_factory):
+def site(network, tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("KVFERRY_INSECURE", "1")  # The cases with mTLS have --mtls-dir.
     with Site(network, tmp_path_factory.mktemp("site")) as site:
         yield site

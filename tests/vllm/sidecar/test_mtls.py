@@ -54,7 +54,7 @@ async def test_secured_instances_hand_off_both_ways(tmp_path):
             assert await Server(router).generate(rest) == expected[1:]
 
         for target in (certified.sidecar.info.control, plain.sidecar.info.control):
-            async with rpc.connect(target) as plaintext:
+            async with rpc.connect(target) as stranger:
                 with pytest.raises(PeerUnavailableError, match="--mtls-dir"):
-                    await rpc.call(plaintext, api.DECLINE, "request", 30, target)
+                    await rpc.call(stranger, api.DECLINE, "request", 30, target)
         assert not any("rejected" in server.sidecar.log.read_text() for server in servers)

@@ -19,7 +19,7 @@ from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.security.members import configure_member
+from kvferry.security.members import use_given_credentials
 from kvferry.transfer.exchange.messages import Action, Fill, Request
 from kvferry.workers.attachment import Attachment, EngineSession
 from kvferry.workers.features import report_off, report_on
@@ -213,7 +213,7 @@ class Runtime:
         self.loop.run_forever()
 
     async def _start(self) -> None:
-        await configure_member(self._settings.mtls_dir)
+        await use_given_credentials(self._settings.mtls_dir)
         await self._attach(self._settings.attach_seconds)
 
     async def _attach(self, seconds: float) -> None:

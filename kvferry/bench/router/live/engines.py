@@ -22,6 +22,8 @@ from kvferry.control import Announce, Empty
 from kvferry.errors import StaleGrantError
 from kvferry.handoff import HandoffReport
 from kvferry.proto.codec import api, rpc
+from kvferry.security import PeerRole
+from kvferry.security.members import use_local_credentials
 from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Job
 from kvferry.sim.model.spec import ClusterSpec, Request
@@ -68,6 +70,7 @@ class MockCluster:
 
         Start the router first, because forking is unsafe once gRPC has threads.
         """
+        use_local_credentials(PeerRole.SIDECAR)
         server = await rpc.new_server([[(api.AWAIT_START, self._await_start), (api.GET_HANDOFF, self._get_report)]])
         control = rpc.bind(server, f"{HOST}:0")
         self._sidecar = {"remote_host": HOST, "remote_port": int(control.rpartition(":")[2]), "remote_other_ranks": []}

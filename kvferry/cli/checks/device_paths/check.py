@@ -21,6 +21,8 @@ from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.common.options import to_arguments
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
+from kvferry.security.members import lacks_credentials
+from kvferry.security.tokens import REMEDIES
 from kvferry.transfer.protocol.wire import Name, validate
 from kvferry.types import DevicePath
 
@@ -91,16 +93,18 @@ class DevicePathCheck:
             "seconds": config.path_timeout,
             "host": config.host_memory,
         }
-        _, theirs = talk.step(self._require_means, lambda _: offer, _read_offer)
+        _, theirs = talk.step(lambda: self._require_means(talk), lambda _: offer, _read_offer)
         num_gpus, num_tokens, seconds, on_host = theirs
         gpus = tuple(None if config.host_memory else pair % self._num_gpus for pair in range(max(self._num_gpus, num_gpus)))
         return _Terms(
             gpus, min(config.prompt_tokens, num_tokens), min(config.path_timeout, seconds), config.host_memory or on_host
         )
 
-    def _require_means(self) -> None:
+    def _require_means(self, talk: Talk) -> None:
         if not self._num_gpus:
             raise ConfigError("torch is missing or finds no GPU", hint="To test without GPUs, add --host-memory.")
+        if lacks_credentials() and not security.is_loopback(talk.local_host):
+            raise ConfigError("the test runs sidecars, which need a token to work with another host", hint=REMEDIES)
         credentials = security.get_credentials()
         if credentials is not None and security.PeerRole.SIDECAR not in credentials.get().principal.roles:
             raise ConfigError(

@@ -21,6 +21,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.types import RequestId
 from tests.support import linux
+from tests.support.credentials import join_local_fleet
 from tests.system.e2e.chaos.plan import Fault, Kind
 from tests.system.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.system.e2e.cluster_process import ClusterProcess
@@ -101,6 +102,7 @@ def _control(cluster: ClusterProcess, name: str) -> str:
 
 async def _fill(control: str, seconds: float) -> bool:
     """Exhaust a pool with ever smaller grants that are left to expire. Return whether any was granted."""
+    join_local_fleet()
     if not control:
         raise LookupError("the node is not listed")
     channel = rpc.connect(control)
@@ -121,6 +123,7 @@ async def _fill(control: str, seconds: float) -> bool:
 
 async def _fill_vllm(url: httpx.URL, seconds: float) -> bool:
     """Run prefills that keep their KV until vLLM admits no more, and release them after ``seconds``. Return whether any ran."""
+    join_local_fleet()
     body = {"prompt": [0] * 200, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
     held = []
     async with httpx.AsyncClient(base_url=url, timeout=_CALL_SECONDS, trust_env=False) as http:
