@@ -146,8 +146,11 @@ async def check(pair, send, path, body, **counts):
 
 async def test_llm_d_and_production_stack_examples_give_vllm_the_same_flags():
     patches = yaml.safe_load((STACKS / "llm-d/kustomization.yaml").read_text())["patches"]
-    added = [step["value"] for patch in patches for step in yaml.safe_load(patch["patch"]) if step["op"] == "add"]
-    assert added == 2 * read_flags()  # for a DisaggregatedSet, and for Deployments
+    steps = [step for patch in patches for step in yaml.safe_load(patch["patch"])]
+    flags = [step["value"] for step in steps if step["path"].endswith("/args/-")]
+    variables = [step["value"]["name"] for step in steps if step["path"].endswith("/env/-")]
+    assert flags == 2 * read_flags()  # for a DisaggregatedSet, and for Deployments
+    assert variables == 4 * ["KVFERRY_TOKEN"]
 
 
 @pytest.mark.parametrize("send", [send_as_llm_d, send_as_orchestrated])
