@@ -7,7 +7,8 @@ import httpx
 import pytest
 
 from kvferry.common.values import parse_size
-from tests.system.deploy.helm import get_container, render
+from tests.support.ports import NOTHING, describe_ports
+from tests.system.deploy.helm import decode, get_container, render
 from tests.system.deploy.pods import Pod
 from tests.system.deploy.serving import (
     CPU_ENVIRONMENT,
@@ -21,6 +22,15 @@ from tests.system.deploy.serving import (
 from tests.system.deploy.values import RDMA, build_vllm_values
 
 pytestmark = pytest.mark.timeout(1500)
+
+
+def describe_pod_ports(pod, ca):
+    """Return what another pod, without credentials, gets from each port that the pod's address has open."""
+    container = next(iter(pod.containers.values()))
+    listening = container.execute(["ss", "-Hltn"]).stdout.splitlines()
+    places = [line.split()[3].rpartition(":") for line in listening]
+    ports = {port for host, _, port in places if "127.0.0.1" not in host}
+    return describe_ports(ca, [f"{pod.address}:{port}" for port in ports])
 
 
 @needs_vllm
@@ -44,6 +54,11 @@ def test_vllm_pods_serve_and_drain(runtime, model):
         "10001",
     ]
     assert httpx.get(f"http://{decoder.address}:8000/v1/models", trust_env=False).status_code == 401
+
+    ca = decode(objects["Secret", "kvferry-admin-tls"], "ca.crt").encode()
+    responses = [describe_pod_ports(pod, ca) for pod in (redis, routers[0], prefill)]
+    probes = "HTTP: /health /metrics"  # from the sidecar, and from vLLM
+    assert responses == [[NOTHING], ["HTTPS: /health /metrics"], [probes, probes, "data: requires mTLS", NOTHING]]
 
     num_blocks = 0
     for index, router in enumerate(routers):

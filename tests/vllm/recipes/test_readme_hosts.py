@@ -3,10 +3,11 @@
 import json
 import os
 import re
+from functools import partial
 
 import pytest
 
-from tests.support.readme_fleets import ReadmeFleet
+from tests.support.readme_fleets import ReadmeFleet, serves_request
 from tests.support.sites import Site
 from tests.support.tiny_models import tiny_llama
 from tests.vllm.support.engines import ENVIRONMENT
@@ -25,20 +26,23 @@ FLAGS = (
 )
 
 
-def test_engines_join_with_the_token_share_their_stores_and_pass_the_verify_command(tmp_path):
+@pytest.mark.parametrize("has_redis", [False, True], ids=["one router", "two routers on Redis"])
+def test_engines_join_with_the_token_and_outlast_their_routers_and_certificates(tmp_path, has_redis):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     with Site(tmp_path) as site:
-        fleet = ReadmeFleet(site)
+        fleet = ReadmeFleet(site, has_redis=has_redis, expires_soon=True)
         transfer = json.dumps(read_handoff_recipe(fleet.directory, "kv_both", store_bytes="16MiB"))
-        for name in ("first", "second"):
-            host = site.add_host(name)
-            variables = {"KVFERRY_TOKEN": fleet.token, "VLLM_HOST_IP": host.ip}
+        hosts = [site.add_host(name) for name in ("first", "second")]
+        for host in hosts:
+            variables = {"VLLM_HOST_IP": host.ip}
             command = (PYTHON, "-m", "tests.vllm.support.launchers.forking", "serve", model, *FLAGS)
-            host.start(*command, f"--kv-transfer-config={transfer}", env=os.environ | ENVIRONMENT | variables)
-        site.wait_for(lambda: fleet.head.log.read_text().count("instance is ready") == 2, 900)
-        fleet.restart_router()
+            host.start(*command, f"--kv-transfer-config={transfer}", env=fleet.admit(os.environ | ENVIRONMENT | variables))
+        site.wait_for(lambda: fleet.head.log.read_text().count("instance is ready") >= 2, 900)
+        fleet.let_certificates_expire()
+        site.wait_for(lambda: fleet.has_renewed(hosts), 300)
         site.wait_for(lambda: fleet.list_states() == ["ready", "ready"])
-        assert fleet.head.post("/v1/completions", model="tiny", prompt=[5] * 200, max_tokens=4)["choices"]
+        for head in fleet.heads:
+            site.wait_for(partial(serves_request, head))
         output = fleet.run_command("verify", "--skip=speed,load")
         print(output)
         assert output.splitlines()[-1].startswith("Passed")
