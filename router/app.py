@@ -39,6 +39,7 @@ from kvferry.router.backends.proxy.miss_sharing import PromptExchange
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
 from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
+from kvferry.router.shared.saved import SavedTopics
 
 __all__ = ["Router"]
 
@@ -122,6 +123,17 @@ class Router:
         self.application.router.add_get("/", page.redirect_to_dashboard)
         for path in self.backend.list_refused_paths():
             self.application.router.add_route("*", path, partial(self._refuse, path))
+
+    def restore_orders(self, saved: SavedTopics) -> None:
+        """Continue with the wanted weights and adapters of this router's previous process. Raises ConfigError."""
+        self.cluster.shared.restore(saved)
+        for backend in (self.backend.vllm, self.backend.sglang):
+            for order in backend.weights.list_all():
+                if order.version:
+                    log.info("%r is still wanted for %r; `kvferry weights --clear` ends that", order.version, order.model)
+            for adapter in backend.adapters.list_wanted():
+                if adapter.model in self.cluster.registry.known_models:  # A request for it can then start its model.
+                    self.cluster.catalog.note_models(backend.engine, (adapter.model, adapter.name), (adapter.model,))
 
     @essential("the router's background work")
     async def watch_cluster(self) -> None:

@@ -20,6 +20,7 @@ from kvferry.common import logs, open_files, tracing
 from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.lifeline import die_with_parent
 from kvferry.common.listeners import open_listener
+from kvferry.common.protocol.digest import hash_values
 from kvferry.common.redact import redact
 from kvferry.config import RouterConfig
 from kvferry.control import Announce, Empty
@@ -40,6 +41,8 @@ from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.process.allocator import keep_spare_memory
 from kvferry.router.process.collector import collect_garbage
 from kvferry.router.process.huge_pages import collapse_heap
+from kvferry.router.shared.saved import SavedTopics
+from kvferry.security.state import StateDirectory
 from kvferry.types import NodeAddress
 
 __all__ = ["DirectoryService", "Router", "run"]
@@ -124,6 +127,8 @@ async def _serve(config: RouterConfig) -> None:
         listener = stack.enter_context(_listen(config.host, config.port, get_idle_seconds(config)))
         router = Router(config, directory, credentials.keys)
         stack.push_async_callback(router.close)
+        if saved := _locate_orders(config):
+            router.restore_orders(saved)
         router.cluster.gate.max_open = count_max_requests()
         log.info("the open-file limit allows %d concurrent requests", count_max_requests())
         log.info("placement is %s", config.placement_plugin or config.placement.value)
@@ -137,6 +142,21 @@ async def _serve(config: RouterConfig) -> None:
         gc.set_threshold(MAX_YOUNG_OBJECTS)
         stack.callback(asyncio.create_task(collect_garbage()).cancel)
         await router.serve(listener)
+
+
+def _locate_orders(config: RouterConfig) -> SavedTopics | None:
+    """Return where the router saves its orders, or None if Redis keeps them or there is no state directory.
+
+    A user's routers on one host share that directory, so the addresses by which each finds its instances name its files.
+    """
+    if "://" in config.directory or (config.directory_listen.endswith(":0") and not config.prefill):
+        return None
+    try:
+        state = StateDirectory.locate()
+    except ConfigError:
+        return None
+    fleet = hash_values(config.directory_listen, *sorted(config.prefill), *sorted(config.decode))
+    return SavedTopics(state, f"orders-{fleet[:12]}")
 
 
 async def _serve_admin(router: Router, config: RouterConfig, stack: AsyncExitStack) -> None:

@@ -53,16 +53,20 @@ class WeightUpdates:
 
     def _find_model(self, name: str) -> tuple[ProxyBackend[Any], str]:
         """Return the backend and the first name of a base model. A model without instances is known by its order."""
-        found: dict[str, tuple[ProxyBackend[Any], str]] = {}
+        ordered: dict[str, tuple[ProxyBackend[Any], str]] = {}
+        served: dict[str, tuple[ProxyBackend[Any], str]] = {}
         for backend in self._backends:
             for order in backend.weights.list_all():
                 if order.version:
-                    found[order.model] = backend, order.model
+                    ordered[order.model] = backend, order.model
             for url, monitor in backend.monitors.items():
                 names = get_base_models(monitor)
                 if url in backend.registry.records and ANY_MODEL not in names:
-                    found |= dict.fromkeys(names, (backend, names[0]))
-        choices = list(dict.fromkeys(found.values()))
+                    served |= dict.fromkeys(names, (backend, names[0]))
+        found = ordered | served
+        # A saved order may be for a model that was retired long ago, unless the fleet still knows its name.
+        current = {each: choice for each, choice in ordered.items() if choice[0].registry.is_known_model(each)} | served
+        choices = list(dict.fromkeys((current or ordered).values()))
         if name in found or (not name and len(choices) == 1):
             return found[name] if name else choices[0]
         if not choices:

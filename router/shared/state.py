@@ -16,6 +16,7 @@ from kvferry.common.redact import redact
 from kvferry.common.supervisor import report_failure, restarting, surviving
 from kvferry.errors import KvferryError
 from kvferry.router.shared.faults import DirectoryFaults
+from kvferry.router.shared.saved import SavedTopics
 from kvferry.router.shared.topics import Change, Topic
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,8 @@ class SharedState:
         self.faults = DirectoryFaults(self._now)
         self._store = store
         self._topics: dict[str, Topic[Any]] = {}
+        self._durable: list[Topic[Any]] = []
+        self._saved: SavedTopics | None = None
         self._position = Position()
         self._clock_offset = time.time() - self._now()
         self._connected_at = math.inf
@@ -87,6 +90,18 @@ class SharedState:
             topic.repeat_all()
         self._topics[name] = topic
         return topic
+
+    def add_durable_topic(self, name: str, kind: type[T], seconds: float, max_entries: int) -> Topic[T]:
+        """Create a topic that :meth:`restore` also keeps across restarts."""
+        topic = self.add_topic(name, kind, seconds, max_entries)
+        self._durable.append(topic)
+        return topic
+
+    def restore(self, saved: SavedTopics) -> None:
+        """Read the durable topics, and from now on save them with each exchange. Raises ConfigError."""
+        for topic in self._durable:
+            saved.restore(topic)
+        self._saved = saved
 
     def to_fleet_time(self, moment: float) -> float:
         """Convert a time on the router's clock to Unix seconds on the directory's, which all routers agree on."""
@@ -131,6 +146,9 @@ class SharedState:
                 _call_each(self.subscribers)
             for topic in self._topics.values():
                 topic.trim()
+            if self._saved is not None:
+                for topic in self._durable:
+                    await self._saved.save(topic)
 
     async def _exchange_all(self, store: Store) -> None:
         try:

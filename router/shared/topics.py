@@ -44,6 +44,7 @@ class Topic(Generic[T]):
     Attributes:
         unsent: The keys whose entries the directory may lack or must drop. It is None without a shared directory.
         on_receive: Gets the key of each entry that arrives from another router, and the value that it replaces.
+        num_changes: How often an entry has been written or received.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Topic(Generic[T]):
         self.name = name
         self.unsent: set[str] | None = None
         self.on_receive: Callable[[str, T | None], None] | None = None
+        self.num_changes = 0
         self._decode = msgspec.msgpack.Decoder(kind).decode
         self._now = now
         self._seconds = seconds
@@ -114,6 +116,9 @@ class Topic(Generic[T]):
             return Change(self.name, key, entry.version, self.get_seconds_left(key), entry.data)
         return Change(self.name, key, self._last_version, 0.0, b"")
 
+    def describe_all(self) -> list[Change]:
+        return [self.describe(key) for key in self._entries]
+
     def repeat_all(self) -> None:
         self.unsent = set(self._entries)
 
@@ -147,6 +152,7 @@ class Topic(Generic[T]):
     def _store(self, key: str, version: int, seconds: float, data: bytes) -> None:
         expires_at = self._now() + seconds
         self._entries[key] = _Entry(version, expires_at, data)
+        self.num_changes += 1
         self._next_expiry = min(self._next_expiry, expires_at)
         self._last_version = max(self._last_version, version)
 

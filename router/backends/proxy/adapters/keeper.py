@@ -76,7 +76,7 @@ class AdapterKeeper:
         self._shared = shared
         self._engine = engine
         self._monitors = monitors
-        self._orders = shared.add_topic(f"{engine}-adapters", Order, _LOADED_SECONDS, 2 * MAX_ADAPTERS)
+        self._orders = shared.add_durable_topic(f"{engine}-adapters", Order, _LOADED_SECONDS, 2 * MAX_ADAPTERS)
         # The instances that have missed a call. Their model lists do not show that if the path has stayed the same.
         self._outdated = shared.add_topic(f"{engine}-adapter-outdated", str, DAY, MAX_ADAPTERS)
         # The router that is serving an operator's call, by adapter. A repair would undo that call's work.
@@ -87,6 +87,9 @@ class AdapterKeeper:
 
     def get_order(self, name: str) -> Order | None:
         return self._orders.get(name)
+
+    def list_wanted(self) -> list[Order]:
+        return [order for order in self._orders.read().values() if order.is_loaded]
 
     def has_room(self, name: str) -> bool:
         """Return whether an adapter may be loaded. The topic's own limit would drop the oldest order, which may be in use."""

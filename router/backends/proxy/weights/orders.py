@@ -67,9 +67,9 @@ class WeightOrders:
         self._registry = registry
         self._shared = shared
         self._changed_at: dict[str, float] = {}
-        self._orders = shared.add_topic(f"{engine}-weights", WeightOrder, _ORDER_SECONDS, _MAX_MODELS)
+        self._orders = shared.add_durable_topic(f"{engine}-weights", WeightOrder, _ORDER_SECONDS, _MAX_MODELS)
         self._failures = shared.add_topic(f"{engine}-weight-failures", _Failure, DAY, _MAX_FAILURES)
-        self._retired = shared.add_topic(f"{engine}-retired-weights", str, _RETIRED_SECONDS, _MAX_RETIRED)
+        self._retired = shared.add_durable_topic(f"{engine}-retired-weights", str, _RETIRED_SECONDS, _MAX_RETIRED)
         self._orders.on_receive = self._follow_other_router
 
     def get(self, model: str) -> WeightOrder | None:
