@@ -196,7 +196,10 @@ class WeightUpdater:
             done = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
             batch = [each for each in monitors if each.client.name in names]
             await self._update(order, batch, partial(_report_step, report, done))
-        if not (order.is_done or wanted or any(self._orders.get_failure(order, each.client.name) for each in monitors)):
+        has_failed = any(self._orders.get_failure(order, each.client.name) for each in monitors)
+        # Until an instance has loaded the weights, they may be unusable, and the order needs its fallback.
+        is_untried = order.is_replayable and not any(each.weight_name == order.version for each in monitors)
+        if not (order.is_done or wanted or has_failed or is_untried):
             # A router that has been replaced or has stopped may have paused the others without a record.
             silent = {each.client.tag for each in self._orders.list_instances(order.model) if each not in monitors}
             self._orders.edit(order.model, is_done=True, held=order.held | silent, fallback=None)
