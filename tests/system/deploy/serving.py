@@ -86,6 +86,25 @@ def check_stream_survives(http, delete, num_tokens=950, **body):
     assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (num_tokens, "data: [DONE]")
 
 
+def mount_update(values, directory):
+    """Save new weights in ``directory``, and add it to the engines' volumes in ``values``."""
+    from tests.support.tiny_models import tiny_llama
+
+    tiny_llama(directory, seed=1, head_dim=32)
+    for path in (directory, *directory.iterdir()):
+        path.chmod(0o755)
+    values["pod"]["volumes"].append({"name": "update", "hostPath": {"path": str(directory)}})
+    values["engine"]["volumeMounts"].append({"name": "update", "mountPath": "/models/update", "readOnly": True})
+
+
+def check_update(runtime, http, directory, path, prompt):
+    """Require that the router brings all engines to the weights of :func:`mount_update`."""
+    response = http.post("/admin/api/UpdateWeights", json={"version": "step-1", "checkpoint": "/models/update"})
+    assert response.is_success, response.text
+    runtime.wait_for(lambda: http.get("/ready").json()["whole"], "the router has all engines again", 120)
+    check_serving(runtime, http, directory, path, prompt)
+
+
 def open_client(objects, router, key):
     ca = decode(objects["Secret", "kvferry-https-tls"], "ca.crt")
     return connect(router.address, "kvferry-router.default.svc", ca, decode(objects["Secret", "kvferry-auth"], key))

@@ -15,7 +15,9 @@ from tests.system.deploy.serving import (
     VLLM_ARGS,
     check_serving,
     check_stream_survives,
+    check_update,
     count_engine_blocks,
+    mount_update,
     needs_vllm,
     open_client,
 )
@@ -82,6 +84,22 @@ def test_vllm_pods_serve_and_drain(runtime, model):
     assert "has drained:" in prefill.delete()
     routers[0].delete()
     assert routers[0].containers["router"].process.returncode == 0
+
+
+@needs_vllm
+def test_vllm_pods_are_updated_without_a_development_mode(runtime, model, tmp_path):
+    values = build_vllm_values(model)
+    mount_update(values, tmp_path / "update")
+    objects = render(values)
+    _, *engines, router = pods = [Pod(runtime, objects, f"kvferry-{name}") for name in ("redis", "prefill", "decode", "router")]
+    for pod in pods:
+        runtime.wait_for(pod.is_ready, f"{pod.name} is ready")
+    for engine in engines:
+        assert httpx.post(f"http://{engine.address}:8000/pause", trust_env=False).status_code in (401, 404)
+    with open_client(objects, router, "admin-key") as http:
+        runtime.wait_for(lambda: http.get("/ready").json()["whole"], "the router has both engines", 120)
+        check_serving(runtime, http, model, "tcp", "Both weights answer this prompt. " * 8)
+        check_update(runtime, http, tmp_path / "update", "tcp", "Both weights answer this prompt. " * 8)
 
 
 @needs_vllm

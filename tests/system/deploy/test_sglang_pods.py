@@ -9,7 +9,14 @@ import pytest
 from tests.sglang.support.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
 from tests.system.deploy.helm import render
 from tests.system.deploy.pods import Pod
-from tests.system.deploy.serving import check_serving, check_stream_survives, count_engine_blocks, open_client
+from tests.system.deploy.serving import (
+    check_serving,
+    check_stream_survives,
+    check_update,
+    count_engine_blocks,
+    mount_update,
+    open_client,
+)
 
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not PYTHON, reason="SGLang is not installed")]
 
@@ -33,10 +40,12 @@ def build_values(model):
     }
 
 
-def test_sglang_pool_serves_stores_and_drains(runtime, model):
+def test_sglang_pool_serves_stores_is_updated_and_drains(runtime, model, tmp_path):
     hicache = ["--hicache-io-backend=direct", "--hicache-mem-layout=page_first_direct"]  # The defaults need CUDA.
     both = {"engine": {"args": [*ARGUMENTS, *hicache]}, "sidecar": {"storeBytes": "16Mi"}}
-    objects = render(build_values(model) | {"roles": ["both"], "both": both})
+    values = build_values(model) | {"roles": ["both"], "both": both}
+    mount_update(values, tmp_path / "update")
+    objects = render(values)
     _, server, router = pods = [Pod(runtime, objects, f"kvferry-{name}") for name in ("redis", "both", "router")]
     for pod in pods:
         runtime.wait_for(pod.is_ready, f"{pod.name} is ready")
@@ -45,6 +54,7 @@ def test_sglang_pool_serves_stores_and_drains(runtime, model):
         num_pages = check_serving(runtime, http, model, None, PROMPT) // 64
         runtime.wait_for(lambda: count_engine_blocks(http)[server.name] >= num_pages > 0, "the router knows the cache", 60)
         runtime.wait_for(lambda: count_engine_blocks(http, "host")[server.name] >= num_pages, "the prompt is stored", 60)
+        check_update(runtime, http, tmp_path / "update", None, PROMPT)
         check_stream_survives(http, server.delete)
 
 

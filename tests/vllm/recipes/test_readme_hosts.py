@@ -27,7 +27,7 @@ FLAGS = (
 
 
 @pytest.mark.parametrize("has_redis", [False, True], ids=["one router", "two routers on Redis"])
-def test_engines_join_with_the_token_and_outlast_their_routers_and_certificates(tmp_path, has_redis):
+def test_engines_join_with_the_token_outlast_their_routers_and_certificates_and_are_updated(tmp_path, has_redis):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     with Site(tmp_path) as site:
         fleet = ReadmeFleet(site, has_redis=has_redis, expires_soon=True)
@@ -48,3 +48,8 @@ def test_engines_join_with_the_token_and_outlast_their_routers_and_certificates(
         assert output.splitlines()[-1].startswith("Passed")
         for check in ("hand-off", "peer"):
             assert re.search(rf"right +{check}", output)
+        checkpoint = tiny_llama(tmp_path / "step-1", seed=1, head_dim=32)
+        output = fleet.run_command("weights", "step-1", f"--checkpoint={checkpoint}")
+        assert output.splitlines()[-1] == "2 of 2 instances have step-1", output
+        fleet.restart_router()
+        assert "'step-1' is still wanted" in fleet.head.log.read_text()
