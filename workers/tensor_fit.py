@@ -9,15 +9,16 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
 from kvferry.errors import LayoutMismatchError, ModelFilesError
+from kvferry.workers.client.outline import TensorType
 from kvferry.workers.client.spec import get_dtype_name
 from kvferry.workers.loaded_files import find_consolidated, find_safetensors
 from kvferry.workers.models import read_json
@@ -25,14 +26,14 @@ from kvferry.workers.models import read_json
 # The dtypes that a loader converts into each other, as safetensors and torch name them.
 _PLAIN_DTYPES = frozenset({"BF16", "F16", "F32", "F64", "bfloat16", "float16", "float32", "float64"})
 _LAYER = re.compile(r"\.(\d+)\.")
-# Tensors that the engines compute themselves, or that only a drafter reads. Trainers leave them out.
-_UNUSED = re.compile(r"inv_freq$|(^|\.)mtp[._]")
+_DRAFT = re.compile(r"(^|\.)mtp[._]")
+# Besides its layer's number, only such a tensor shows that a layer beyond the model's is an MTP layer.
+_DRAFT_INPUT = re.compile(r"\.(eh_proj|enorm|nextn)\b")
+_ENCODER = re.compile(r"visual|vision|audio")  # It can have more layers than the language model.
+# What torch.compile, DDP, FSDP, activation checkpointing and PEFT add to names. SGLang skips such tensors, and reports success.
+_WRAPPER = re.compile(r"^module\.|\b(_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module|base_model|lora_A)\.")
+_COMPUTED = "inv_freq"
 _HEAD = "lm_head.weight"
-
-
-class TensorType(NamedTuple):
-    dtype: str
-    shape: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +45,33 @@ class ModelTensors:
     is_tied: bool = False
 
     def is_needed(self, name: str) -> bool:
-        is_draft_layer = _find_layer(name) >= self.num_layers
+        """Trainers leave out the tensors that the engines compute themselves, or that only a drafter reads."""
         is_tied_head = self.is_tied and name.endswith(_HEAD)
-        return not (is_draft_layer or is_tied_head or _UNUSED.search(name))
+        return not (self.is_draft(name) or is_tied_head or name.endswith(_COMPUTED))
+
+    def is_draft(self, name: str) -> bool:
+        is_beyond_model = _find_layer(name) >= self.num_layers and not _ENCODER.search(name)
+        return is_beyond_model or bool(_DRAFT.search(name))
+
+    def without_experts(self) -> ModelTensors:
+        return replace(self, tensors={name: each for name, each in self.tensors.items() if ".experts." not in name})
+
+    def select_for_drafter(self, names: Collection[str]) -> list[str]:
+        """Return those of an update's tensors that an MTP drafter may read. There are none if the update leaves it out."""
+        if not any(map(self.is_draft, names)):
+            return []
+        return [name for name in names if self.is_draft(name) or _find_layer(name) < 0]
 
 
 def find_misfit(model: ModelTensors, update: ModelTensors) -> str:
     """Describe a tensor that ``update`` lacks or that does not fit ``model``, or return ""."""
     if model.is_tied and not update.is_tied:
         return "it does not tie lm_head to the embeddings, but the model does"
+    if foreign := _find_foreign(model, update.tensors.keys()):
+        return foreign
+    if not model.tensors and model.num_layers < math.inf:  # Only the configuration is known.
+        missing = set(range(int(model.num_layers))).difference(map(_find_layer, update.tensors))
+        return f"it lacks layer {min(missing)}" if missing else ""
     surplus = Counter[int]()
     for name, tensor in update.tensors.items():
         if model.is_needed(name):
@@ -70,11 +89,34 @@ def find_misfit(model: ModelTensors, update: ModelTensors) -> str:
     return ""
 
 
+def find_tensor_misfit(model: ModelTensors, tensors: Mapping[str, TensorType]) -> str:
+    """Like :func:`find_misfit`, for tensors that come without a configuration."""
+    return find_misfit(model, ModelTensors(tensors, is_tied=model.is_tied))
+
+
+def is_examined(checkpoint: str) -> bool:
+    """Return whether a checkpoint's tensors can be checked before it is loaded."""
+    return Path(checkpoint).is_dir() and any(Path(checkpoint).glob("*.safetensors*"))
+
+
+def get_type(tensor: Any) -> TensorType:
+    return TensorType(get_dtype_name(tensor.dtype), tuple(tensor.shape))
+
+
+def stream_fitting(model: ModelTensors, weights: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """Yield a loader's named tensors, and then raise LayoutMismatchError unless they have replaced the model's."""
+    tensors = {}
+    for name, tensor in weights:
+        tensors[name] = get_type(tensor)
+        yield name, tensor
+    if misfit := find_tensor_misfit(model, tensors):
+        raise LayoutMismatchError("the checkpoint does not replace the model's weights", why=misfit)
+
+
 def require_fit(directory: Path, weights: Mapping[str, Any]) -> None:
     """Raise LayoutMismatchError unless a published state dict can replace the checkpoint in ``directory``."""
-    tensors = {name: TensorType(get_dtype_name(each.dtype), tuple(each.shape)) for name, each in weights.items()}
-    model = read_model(directory)
-    if misfit := find_misfit(model, ModelTensors(tensors, is_tied=model.is_tied)):
+    tensors = {name: get_type(each) for name, each in weights.items()}
+    if misfit := find_tensor_misfit(read_model(directory), tensors):
         raise LayoutMismatchError("the published state dict does not replace the model's weights", why=misfit)
 
 
@@ -100,6 +142,21 @@ def read_checkpoint(directory: Path, *, is_tied: bool = False) -> ModelTensors:
     config: dict[str, Any] = read_json(directory, "config.json") if (directory / "config.json").is_file() else {}
     config |= config.get("text_config") or {}
     return ModelTensors(tensors, config.get("num_hidden_layers") or math.inf, config.get("tie_word_embeddings", is_tied))
+
+
+def _find_foreign(model: ModelTensors, names: Collection[str]) -> str:
+    """Describe a tensor that shows that the engine would ignore a part of an update, or return ""."""
+    if not any(map(_WRAPPER.search, model.tensors)):
+        for name in filter(_WRAPPER.search, names):
+            return f"its tensor {name!r} is named after a wrapper. Unwrap the model, and merge its adapters"
+    if not model.tensors:
+        return ""
+    layers = set(map(_find_layer, model.tensors))
+    layers.update(map(_find_layer, filter(_DRAFT_INPUT.search, names)))
+    for name in names:
+        if model.is_draft(name) and not _DRAFT.search(name) and _find_layer(name) not in layers:
+            return f"its tensor {name!r} is in a layer that the model lacks"
+    return ""
 
 
 def _find_layer(name: str) -> int:

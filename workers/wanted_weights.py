@@ -11,11 +11,13 @@ import msgspec
 from safetensors import SafetensorError
 
 from kvferry.common.protocol.wanted_weights import PATH, REQUIRED_HEADER, REVISION_HEADER, Copy, Query, Reply
-from kvferry.errors import ModelFilesError
+from kvferry.errors import InvalidRequestError, ModelFilesError
+from kvferry.workers.client.manifest import Handle
+from kvferry.workers.client.outline import decode_outline
 from kvferry.workers.loaded_files import find_consolidated, find_directory, find_safetensors
 from kvferry.workers.models import hash_weight_files
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
-from kvferry.workers.tensor_fit import find_misfit, read_checkpoint, read_model
+from kvferry.workers.tensor_fit import find_misfit, find_tensor_misfit, is_examined, read_checkpoint, read_model
 from kvferry.workers.withdrawal.middleware import is_signed
 
 
@@ -53,6 +55,8 @@ class WantedWeightsMiddleware:
         if query.copy.revision > self._copy.revision:
             self._copy = query.copy
         digest, problem = await asyncio.to_thread(_examine, query.checkpoint, self._model) if query.checkpoint else ("", "")
+        if query.handle:
+            problem = await asyncio.to_thread(_examine_handle, query.handle, self._model)
         origin = "" if query.checkpoint is None else await asyncio.to_thread(self._hash_origin)
         await respond(send, 200, msgspec.json.encode(Reply(self._copy, digest, problem, origin)))
 
@@ -85,7 +89,7 @@ def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
         if not directory.is_dir():
             is_local = checkpoint.startswith(("/", "."))
             return "", "it is not a directory" if is_local else ""
-        if any(directory.glob("*.safetensors*")):
+        if is_examined(checkpoint):
             digest = hash_weight_files(_list_candidates(directory))
             misfit = _find_misfit(directory, model) if model else ""
             return "" if misfit else digest, misfit
@@ -95,6 +99,17 @@ def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
         return "", error.why or error.what
     except (OSError, SafetensorError, ValueError) as error:
         return "", getattr(error, "strerror", None) or "it is not a valid path"
+
+
+def _examine_handle(handle: str, model: str) -> str:
+    """Return why published weights cannot be loaded, or ""."""
+    try:
+        outline = Handle.parse(handle).outline
+        if not (outline and model):
+            return ""
+        return find_tensor_misfit(read_model(find_directory(model, None)), decode_outline(outline))
+    except InvalidRequestError:
+        return "it is not a string that publish_weights has returned"
 
 
 def _find_misfit(checkpoint: Path, model: str) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from kvferry.common.protocol.wanted_weights import MAX_VERSION_CHARS, Reply
+from kvferry.common.protocol.wanted_weights import MAX_HANDLE_CHARS, MAX_VERSION_CHARS, Reply
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import InvalidRequestError, NotFoundError, PeerUnavailableError
@@ -101,6 +101,8 @@ def _validate(request: pb.UpdateWeightsRequest) -> None:
     if len(version) > MAX_VERSION_CHARS or not version.isprintable() or version != version.strip():
         what = f"version: must have at most {MAX_VERSION_CHARS} printable characters, without surrounding spaces"
         raise InvalidRequestError(what, field="version")
+    if len(request.handle) > MAX_HANDLE_CHARS:
+        raise InvalidRequestError("handle: is longer than any that publish_weights returns", field="handle")
     has_source = bool(request.checkpoint or request.handle)
     if (request.checkpoint and request.handle) or (has_source and not version):
         raise InvalidRequestError("give either checkpoint or handle, with a version")
@@ -122,7 +124,7 @@ async def _draft_order(
         why = f"too few instances have it, so all requests for {model} would wait"
         hint = "Give --checkpoint, or --hold-requests if you update them yourself. `kvferry weights` alone lists their weights."
         raise InvalidRequestError(f"version: {version!r} cannot be served", why=why, hint=hint, field="version")
-    replies = await _examine_all(backend, request.checkpoint, monitors) if has_source else []
+    replies = await _examine_all(backend, request, monitors) if has_source else []
     digest = max((each.digest for each in replies), default="")
     origins = {each.origin for each in replies} - {""}
     previous = backend.weights.get(model)
@@ -169,11 +171,13 @@ def _read_version(name: str, monitors: Sequence[ProxyMonitor]) -> str:
     raise NotFoundError(f"like_instance: {redact(name)!r} is not a responding instance of the model", hint=hint)
 
 
-async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Sequence[ProxyMonitor]) -> list[Reply]:
-    """Have the instances examine a checkpoint. This fails only if none can load it, so that one instance holds up no update."""
+async def _examine_all(
+    backend: ProxyBackend[Any], request: pb.UpdateWeightsRequest, monitors: Sequence[ProxyMonitor]
+) -> list[Reply]:
+    """Have the instances examine the weights. This fails only if none can load them, so that one instance holds up no update."""
     if not monitors:
         raise PeerUnavailableError("no instance of the model responds", hint="See `kvferry status`.")
-    examining = (backend.weight_updater.examine(each, checkpoint) for each in monitors)
+    examining = (backend.weight_updater.examine(each, request.checkpoint, request.handle) for each in monitors)
     results = await asyncio.gather(*examining, return_exceptions=True)
     errors = [each for each in results if isinstance(each, BaseException)]
     if len(errors) == len(results):
@@ -181,7 +185,7 @@ async def _examine_all(backend: ProxyBackend[Any], checkpoint: str, monitors: Se
     replies = [each for each in results if isinstance(each, Reply)]
     if len({each.digest for each in replies} - {""}) > 1:
         hint = "Wait until all hosts have the whole checkpoint, and repeat the call."
-        raise PeerUnavailableError(f"the instances see different weights in {checkpoint!r}", hint=hint)
+        raise PeerUnavailableError(f"the instances see different weights in {request.checkpoint!r}", hint=hint)
     return replies
 
 

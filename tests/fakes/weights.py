@@ -10,6 +10,8 @@ from safetensors.numpy import load_file, save_file
 from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.common.protocol.wanted_weights import CONTROL_PATH, PATH, REVISION_HEADER
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WEIGHTS_HEADER, WeightStatus
+from kvferry.workers.client.manifest import Handle
+from kvferry.workers.client.outline import TensorType, encode_outline
 from kvferry.workers.vllm.identity.control import ControlMiddleware
 from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 from tests.fakes.sglang import FakeSglang
@@ -20,6 +22,12 @@ def write_checkpoint(directory: Path, content: int) -> str:
     directory.mkdir(exist_ok=True)
     save_file({"weight": np.array([content])}, directory / "model.safetensors")
     return str(directory)
+
+
+def describe_handle(version: str, *names: str) -> str:
+    """Return a handle of tensors like that of :func:`write_checkpoint`. It cannot be fetched."""
+    outline = encode_outline(dict.fromkeys(names, TensorType("int64", (1,))))
+    return str(Handle(version, "nonce", 0, 1, ("trainer",), outline))
 
 
 def _read_content(checkpoint):
@@ -141,18 +149,21 @@ class _VllmEngines:
     async def is_paused(self):
         return self._engine.is_paused
 
+    async def is_broken(self):
+        return False
+
     async def pause(self, mode):
         self._engine.pause(mode)
 
     async def resume(self):
         self._engine.resume()
 
-    async def call_ranks(self, method, weights_path="", version=""):
-        if method == "reload_weights":
-            await self._engine.load(weights_path, "")
+    async def call_ranks(self, method, checkpoint="", version=""):
+        if method == "kvferry_load_checkpoint":
+            await self._engine.load(checkpoint, "")
         else:
             self._engine.version = version
-        return [None]
+        return [{}]
 
 
 async def _respond_empty(_scope, _receive, send):

@@ -24,6 +24,8 @@ from transformers import (
     MistralConfig,
     MistralForCausalLM,
     PreTrainedTokenizerFast,
+    Qwen2Config,
+    Qwen2ForCausalLM,
     Qwen3_5ForCausalLM,
     Qwen3_5TextConfig,
     Qwen3Config,
@@ -43,9 +45,11 @@ __all__ = [
     "add_tool_calls",
     "tiny_deepseek",
     "tiny_eagle",
+    "tiny_eagle3",
     "tiny_gemma3",
     "tiny_gpt_oss",
     "tiny_llama",
+    "tiny_mimo",
     "tiny_mistral",
     "tiny_qwen3",
     "tiny_qwen3_5",
@@ -109,6 +113,41 @@ def tiny_eagle(directory: Path, *, is_for_sglang: bool, **overrides: Any) -> Pat
         weights["fc.bias"] = torch.zeros(size)
     save_file(weights, directory / "model.safetensors")
     return directory
+
+
+def tiny_eagle3(directory: Path) -> Path:
+    """SGLang's EAGLE3 drafter for :func:`tiny_llama`. Its attention reads twice as many features as the target's."""
+    eagle_config = {"eagle_aux_hidden_state_layer_ids": [0, 1]}
+    tiny_llama(directory, seed=1, num_hidden_layers=1, draft_vocab_size=VOCAB_SIZE, eagle_config=eagle_config)
+    saved = load_file(directory / "model.safetensors")
+    weights = {name.removeprefix("model.").replace("layers.0", "midlayer"): each.clone() for name, each in saved.items()}
+    for part in "qkv":
+        name = f"midlayer.self_attn.{part}_proj.weight"
+        weights[name] = weights[name].repeat(1, 2)
+    weights["midlayer.hidden_norm.weight"] = weights["norm.weight"].clone()
+    weights["fc.weight"] = weights["midlayer.self_attn.q_proj.weight"].clone()
+    save_file(weights, directory / "model.safetensors")
+    _update_config(directory, architectures=["LlamaForCausalLMEagle3"])
+    return directory
+
+
+def tiny_mimo(directory: Path, seed: int = 0) -> Path:
+    """A MiMo, which is a Qwen2 with one MTP layer in its checkpoint."""
+    _save(directory, seed, Qwen2ForCausalLM, Qwen2Config(**{**_SHAPE, "hidden_size": 128, "head_dim": 32}))
+    weights = {name: each.clone() for name, each in load_file(directory / "model.safetensors").items()}
+    draft = {name.removeprefix("model.layers.0."): each for name, each in weights.items() if ".layers.0." in name}
+    draft["input_proj.weight"] = draft["self_attn.q_proj.weight"].repeat(1, 2)
+    for part in ("token", "hidden", "final"):
+        draft[f"{part}_layernorm.weight"] = weights["model.norm.weight"]
+    weights |= {f"model.mtp_layers.0.{name}": each.clone() for name, each in draft.items()}
+    save_file(weights, directory / "model.safetensors", {"format": "pt"})
+    _update_config(directory, architectures=["MiMoForCausalLM"], num_nextn_predict_layers=1)
+    return directory
+
+
+def _update_config(directory: Path, **fields: Any) -> None:
+    path = directory / "config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | fields))
 
 
 def tiny_mistral(directory: Path, seed: int = 0, window: int = 100) -> Path:

@@ -6,12 +6,14 @@ The fleet must serve ``tiny_llama`` with seed 0 as the model "tiny", and its rou
 import copy
 import json
 import random
+import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
+from pathlib import Path
 
 import httpx
 import torch
@@ -92,6 +94,17 @@ def remove_layer(checkpoint):
     tensors = {name: tensor.clone() for name, tensor in load_file(path).items() if ".layers.0." not in name}
     save_file(tensors, path, {"format": "pt"})
     return tensors
+
+
+def add_to_hub(cache, checkpoint):
+    """Put a checkpoint into a cache of the Hugging Face Hub, and return its name there."""
+    name = Path(checkpoint).name
+    commit = "0" * 40
+    repository = cache / f"models--trainer--{name}"
+    shutil.copytree(checkpoint, repository / "snapshots" / commit)
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(commit)
+    return f"trainer/{name}"
 
 
 def draw_prompt(seed):

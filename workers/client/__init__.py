@@ -5,7 +5,7 @@ runs as a *job* on a background event loop. A *spec*, defined in ``spec``, descr
 
 - ``store`` puts and gets KV blocks, and *values*, which are byte strings of any size.
 - ``handoff`` sends KV from one registered paged cache to another.
-- ``weights`` publishes and fetches model weights, in the format that ``manifest`` defines.
+- ``weights`` publishes and fetches model weights, in the format that ``manifest`` and ``outline`` define.
 - ``sidecar`` runs the jobs, and keeps the client attached to its sidecar's pools.
 - ``memory`` views and copies the caller's tensors.
 

@@ -49,6 +49,7 @@ class Handle:
         nonce: A random string that is hashed into the block keys, so that two publications of one version never mix.
         manifest_offset: The byte offset at which the tensors end and their JSON manifest begins.
         sources: The gRPC targets of the sidecar pools that have held these weights, in order of preference.
+        outline: The tensors' names and types, if :mod:`kvferry.workers.client.outline` can encode them.
     """
 
     version: str
@@ -56,6 +57,7 @@ class Handle:
     manifest_offset: int
     nbytes: int
     sources: tuple[str, ...]
+    outline: str = ""
 
     def __str__(self) -> str:
         return json.dumps(asdict(self), separators=(",", ":"))
@@ -65,7 +67,8 @@ class Handle:
         try:
             raw = json.loads(text)
             sources = tuple(map(str, raw["sources"]))
-            handle = Handle(str(raw["version"]), str(raw["nonce"]), int(raw["manifest_offset"]), int(raw["nbytes"]), sources)
+            extent = int(raw["manifest_offset"]), int(raw["nbytes"])
+            handle = Handle(str(raw["version"]), str(raw["nonce"]), *extent, sources, str(raw.get("outline", "")))
             if sources and 0 <= handle.manifest_offset < handle.nbytes < 1 << 48:
                 return handle
         except (ValueError, TypeError, KeyError, OverflowError):

@@ -41,6 +41,7 @@ from kvferry.workers.client.memory.arrays import (
     wait_for,
 )
 from kvferry.workers.client.memory.stream import BlockStream
+from kvferry.workers.client.outline import TensorType, encode_outline
 from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Bytes
@@ -156,7 +157,8 @@ class WeightsSession(PoolSession):
     async def publish(self, version: str, state_dict: Mapping[str, Array], events: Sequence[DeviceEvent]) -> str:
         entries, end = build_manifest(state_dict)
         manifest = np.frombuffer(json.dumps(entries).encode(), np.uint8)
-        handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
+        outline = encode_outline({name: TensorType(entry.dtype, entry.shape) for name, entry in entries.items()})
+        handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), (), outline)
         contents = {entry.offset: state_dict[name] for name, entry in entries.items() if entry.nbytes} | {end: manifest}
         async with self._lock:
             # Ask for a pool of at least twice the size of these weights, so that their next version fits beside them.

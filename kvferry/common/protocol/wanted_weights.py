@@ -21,6 +21,9 @@ REQUIRED_HEADER = "x-kvferry-required-weights"
 """Has the wanted version, percent-encoded, in a request. An instance with other weights refuses that request."""
 MEMORY_RELEASED_FIELD = "kvferry_memory_released"
 """Is in SGLang's ``/model_info`` while a part of its memory is released."""
+WHOLE_FIELD = "kvferry_must_be_whole"
+"""Is in the ``manifest`` of a router's call of SGLang's ``/update_weights_from_disk``."""
+MAX_HANDLE_CHARS = 32 << 10
 MAX_VERSION_CHARS = 180
 """The longest version that vLLM's weight status reports without hashing it."""
 
@@ -29,21 +32,22 @@ class Copy(Struct, frozen=True):
     """A router's order, which the instance only keeps. The higher ``revision`` wins, and 0 means that there is none."""
 
     revision: Annotated[int, Meta(ge=0, lt=1 << 53)] = 0
-    order: Annotated[bytes, Meta(max_length=1 << 16)] = b""
+    order: Annotated[bytes, Meta(max_length=1 << 17)] = b""
     signature: Annotated[str, Meta(max_length=64)] = ""
 
 
 class Query(Struct, frozen=True):
-    """Offers the instance a copy. Unless ``checkpoint`` is None, it also examines that directory and its first checkpoint."""
+    """Offers the instance a copy. Unless ``checkpoint`` is None, it examines that or ``handle``, and its first checkpoint."""
 
     copy: Copy = Copy()
     checkpoint: Annotated[str, Meta(max_length=4096)] | None = None
+    handle: Annotated[str, Meta(max_length=MAX_HANDLE_CHARS)] = ""
 
 
 class Reply(Struct, frozen=True):
     """The instance's copy, and the outcome for a checkpoint: either ``digest`` or ``problem``, or neither if it is not local.
 
-    ``origin`` is the digest of the checkpoint from which the instance has started, if that is local.
+    A handle has no digest. ``origin`` is the digest of the checkpoint from which the instance has started, if that is local.
     """
 
     copy: Copy

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from kvferry.common.protocol.wanted_weights import MEMORY_RELEASED_FIELD
+from kvferry.common.protocol.wanted_weights import MEMORY_RELEASED_FIELD, WHOLE_FIELD
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.adapters.calls import get_sglang_admin_headers
 from kvferry.router.backends.proxy.client import Client
@@ -32,7 +32,8 @@ class SglangWeightCalls:
 
     async def load(self, client: Client, order: WeightOrder) -> None:
         if order.checkpoint:
-            await _post(client, "/update_weights_from_disk", {"model_path": order.checkpoint, "weight_version": order.version})
+            load = {"model_path": order.checkpoint, "weight_version": order.version, "manifest": {WHOLE_FIELD: True}}
+            await _post(client, "/update_weights_from_disk", load)
             return
         try:
             await _post(client, "/begin_weight_update", {})

@@ -37,7 +37,17 @@ def skip_unused_models():
     import sglang
 
     models = {path.stem for path in Path(sglang.__file__).parent.glob("srt/models/*.py")}
-    used = {"llama", "llama_eagle", "qwen3", "qwen3_moe", "deepseek_v2", "gemma3_causal", "qwen3_5_text", "gpt_oss"}
+    used = {
+        "llama",
+        "llama_eagle",
+        "llama_eagle3",
+        "qwen3",
+        "qwen3_moe",
+        "deepseek_v2",
+        "gemma3_causal",
+        "qwen3_5_text",
+        "gpt_oss",
+    }
     os.environ.setdefault("SGLANG_DISABLED_MODEL_ARCHS", ",".join(models - used))
 
 

@@ -340,10 +340,10 @@ def test_previous_version_serves_again_after_a_failed_load(rig, source, tmp_path
     verify.call(rig.router.url, "UpdateWeights", version=version, checkpoint=path)
     broken = save_broken(create_update(rig)["model_path"], tmp_path)
     with kvferry.Client() as trainer:
-        handle = trainer.publish_weights("broken", load_file(f"{broken}/model.safetensors"))
-        # The instances examine a checkpoint before they load it.
-        with pytest.raises(AssertionError, match="the update has failed on" if source == "handle" else "cannot be loaded"):
-            verify.call(rig.router.url, "UpdateWeights", version="broken", **{source: handle if source == "handle" else broken})
+        handle = trainer.publish_weights("broken", load_file(f"{path}/model.safetensors"))
+    # The instances examine a checkpoint before they load it, but only a fetch shows that the trainer has left.
+    with pytest.raises(AssertionError, match="the update has failed on" if source == "handle" else "cannot be loaded"):
+        verify.call(rig.router.url, "UpdateWeights", version="broken", **{source: handle if source == "handle" else broken})
     wait_for_version(rig.router.url, version, 3)
     check_serves(rig, version)
 
@@ -389,7 +389,7 @@ def test_weights_that_lack_a_layer_are_refused(rig, source):
     tensors = remove_layer(partial)
     with kvferry.Client() as trainer:
         fields = {"checkpoint": partial} if source == "checkpoint" else {"handle": trainer.publish_weights("partial", tensors)}
-        with pytest.raises(AssertionError, match="it lacks the tensor"):
+        with pytest.raises(AssertionError, match=r"cannot be loaded.*it lacks the tensor"):
             verify.call(rig.router.url, "UpdateWeights", version="partial", **fields)
     wait_for_version(rig.router.url, version, 3)
     check_serves(rig, version)

@@ -9,7 +9,7 @@ from importlib import import_module
 import_module("tests.sglang.support.imports")
 import_module("cpu_patches").patch_nixl()
 import_module("sglang.srt.managers.scheduler").TEST_RETRACT = "SGLANG_TEST_RETRACT" in os.environ
-if "--speculative-algorithm=EAGLE" in sys.argv:
+if any(each.startswith("--speculative-algorithm=EAGLE") for each in sys.argv):
     import_module("cpu_speculation").install()
 if "KVFERRY_TEST_FAULT" in os.environ:
     import_module("tests.sglang.support.planted").install()

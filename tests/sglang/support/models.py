@@ -5,13 +5,14 @@ import json
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer
 
-from tests.support.tiny_models import tiny_deepseek, tiny_eagle
+from tests.support.tiny_models import tiny_deepseek, tiny_eagle, tiny_eagle3
 
 
-def build_eagle_flags(directory):
+def build_eagle_flags(directory, algorithm="EAGLE"):
     """Save a drafter for the tiny Llama in ``directory``, and return the flags with which SGLang runs it on a CPU."""
-    settings = {"algorithm": "EAGLE", "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
-    settings["draft-model-path"] = tiny_eagle(directory / "drafter", is_for_sglang=True)
+    settings = {"algorithm": algorithm, "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
+    path = directory / "drafter"
+    settings["draft-model-path"] = tiny_eagle3(path) if algorithm == "EAGLE3" else tiny_eagle(path, is_for_sglang=True)
     return [f"--speculative-{name}={value}" for name, value in settings.items()]
 
 

@@ -12,9 +12,9 @@ import kvferry
 from kvferry.common.protocol.wanted_weights import CONTROL_PATH
 from tests.fakes import verify
 from tests.fakes.vllm import router_process
-from tests.support.tiny_models import tiny_llama
-from tests.support.training_loop import Checkpoints, draw_prompt, remove_layer, roll_out, wait_for_version, wait_until
-from tests.vllm.support.installed import PYTHON
+from tests.support.tiny_models import tiny_llama, tiny_mimo
+from tests.support.training_loop import Checkpoints, add_to_hub, draw_prompt, remove_layer, roll_out, wait_for_version, wait_until
+from tests.vllm.support.installed import IS_OFFICIAL, PYTHON
 from tests.vllm.support.servers import managed_config, ready, serving
 
 pytestmark = [
@@ -27,6 +27,7 @@ pytestmark = [
 class Fleet:
     def __init__(self, folder, engine, router):
         self.checkpoints = Checkpoints(folder, head_dim=32)
+        self.hub = folder / "hub"
         self.engine = engine
         self.router = router
 
@@ -45,10 +46,11 @@ class Fleet:
 
 
 @contextlib.asynccontextmanager
-async def start_fleet(folder, **variables):
-    model = tiny_llama(folder / "original", head_dim=32)
+async def start_fleet(folder, *flags, model=None, **variables):
+    model = model or tiny_llama(folder / "original", head_dim=32)
     variables["KVFERRY_AUDIT_KEY"] = verify.AUDIT_KEY
-    async with serving(model, folder / "vllm.log", managed_config("kv_both"), variables=variables) as engine:
+    variables["HF_HUB_CACHE"] = str(folder / "hub")
+    async with serving(model, folder / "vllm.log", managed_config("kv_both"), *flags, variables=variables) as engine:
         await ready([engine])
         async with router_process([engine], [engine], extra=[f"--admin-key={verify.ADMIN_KEY}"]) as router:
             yield Fleet(folder, engine, str(router.base_url).rstrip("/"))
@@ -83,9 +85,54 @@ def test_weights_that_lack_a_layer_are_refused(fleet, source):
     tensors = remove_layer(partial)
     with kvferry.Client() as trainer:
         fields = {"checkpoint": partial} if source == "checkpoint" else {"handle": trainer.publish_weights("partial", tensors)}
-        with pytest.raises(AssertionError, match="it lacks the tensor"):
+        with pytest.raises(AssertionError, match=r"cannot be loaded.*it lacks the tensor"):
             fleet.update("partial", **fields)
     fleet.check_serves(f"before {source}")
+
+
+def test_checkpoint_on_the_hub_is_checked_after_it_has_loaded(development_fleet, tmp_path):
+    fleet = development_fleet
+    original = roll_out(fleet.router, draw_prompt(0))
+    partial = fleet.checkpoints.create("partial")
+    remove_layer(partial)
+    # The engine itself would load a part of each larger tensor.
+    larger = tiny_llama(tmp_path / "larger", seed=1, head_dim=32, intermediate_size=128)
+    for checkpoint in (partial, larger):
+        with pytest.raises(AssertionError, match="the update has failed"):
+            fleet.update("bad", checkpoint=add_to_hub(fleet.hub, checkpoint))
+        assert roll_out(fleet.router, draw_prompt(0)) == original
+    fleet.update("whole", checkpoint=add_to_hub(fleet.hub, fleet.checkpoints.create("whole")))
+    fleet.check_serves("whole")
+
+
+@pytest_asyncio.fixture
+async def mtp_fleet(tmp_path):
+    flags = (
+        '--speculative-config={"method":"mtp","num_speculative_tokens":1}',
+        "--worker-extension-cls=tests.vllm.support.plugins.trainer_extension.TrainerExtension",
+    )
+    async with start_fleet(tmp_path, *flags, model=tiny_mimo(tmp_path / "original")) as started:
+        yield started
+
+
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 reloads no drafter")
+def test_handle_updates_an_mtp_drafter_if_it_has_its_tensors(mtp_fleet, tmp_path):
+    def read_drafter():
+        call = {"method": "sum_draft_parameter", "args": [name]}
+        return httpx.post(f"{mtp_fleet.engine}/collective_rpc", json=call, timeout=60, trust_env=False).json()["results"][0]
+
+    name = "model.mtp_layers.0.input_proj.weight"
+    tensors = load_file(tiny_mimo(tmp_path / "step", seed=1) / "model.safetensors")
+    expected = pytest.approx(float(tensors[name].sum()), abs=1e-3)
+    assert float(read_drafter()) != expected
+    with kvferry.Client() as trainer:
+        mtp_fleet.update("with", handle=trainer.publish_weights("with", tensors))
+        assert float(read_drafter()) == expected
+        with_drafter = roll_out(mtp_fleet.router, draw_prompt(0))
+        target = {key: tensor for key, tensor in tensors.items() if "mtp" not in key}
+        mtp_fleet.update("without", handle=trainer.publish_weights("without", target))
+        assert float(read_drafter()) == expected
+    assert roll_out(mtp_fleet.router, draw_prompt(0)).tokens == with_drafter.tokens
 
 
 def test_rollback_after_nan_weights_returns_the_instance_to_service(fleet):

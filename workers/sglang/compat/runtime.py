@@ -75,6 +75,16 @@ def read_draft_settings() -> Any:
     return get_spec() if get_spec().speculative_algorithm else None
 
 
+def find_separate_drafter() -> str:
+    """Return the path of the draft model if it has its own checkpoint, or "". After a weight update, any drafter seems to."""
+    if (spec := read_draft_settings()) is None:
+        return ""
+    model = get_model()
+    path = spec.speculative_draft_model_path or ""
+    has_same_revision = (spec.speculative_draft_model_revision or "main") == (model.revision or "main")
+    return "" if path == model.model_path and has_same_revision else str(path)
+
+
 def get_socket_dir() -> str:
     return os.environ.get("KVFERRY_SOCKET_DIR") or str(DEFAULT_SOCKET_DIR)
 

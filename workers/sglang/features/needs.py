@@ -45,6 +45,7 @@ PREFILL_QUEUE = "disaggregation.prefill:PrefillBootstrapQueue."
 DECODE_QUEUE = "disaggregation.decode:DecodePreallocQueue."
 RADIX_CACHE = "mem_cache.unified_radix_cache:UnifiedRadixCache."
 WEIGHT_MANAGER = "managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager."
+WEIGHT_UPDATER = "model_executor.model_runner_components.weight_updater:WeightUpdater."
 UPDATE_CALLS = (
     "begin_weight_update end_weight_update plugin_weight_update record_weight_version_after_update update_weights_from_disk "
     "update_weights_from_distributed update_weights_from_ipc update_weights_from_tensor"
@@ -318,6 +319,17 @@ TOKEN_CHECK = list_names(
 )
 
 WEIGHT_STATUS = list_names("to report unidentified weights", {"runtime_context:": "get_serving"})
+
+TARGET_UPDATES = list_names(
+    "to check a router's checkpoint, and to keep it from a separate drafter",
+    {
+        WEIGHT_UPDATER: "model_config update_weights_from_disk load_weights_from_distributed(named_tensors)",
+        WEIGHT_MANAGER: "update_weights_from_disk(recv_req) tp_worker",
+        "configs.model_config:ModelConfig.": "is_draft_model model_path",
+        "managers.io_struct:UpdateWeightFromDiskReqInput.": "manifest model_path",
+        "runtime_context:": "get_spec",
+    },
+)
 
 RESPONSE_VERSIONS = list_names("to name the weights behind a response", {_INPUT: "stream"})
 

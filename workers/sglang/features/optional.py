@@ -510,8 +510,28 @@ _ADAPTER_RECEIPTS = Feature(
 _WANTED_WEIGHTS = Feature(
     OptionalFeature.WANTED_WEIGHTS,
     without="A router that restarts without a shared directory cannot learn here which weights are wanted, and `kvferry weights` "
-    "cannot check a checkpoint before it is loaded. Overlapping updates can end the server.",
-    parts=(Part(Place.HTTP_SERVER, start=server.start_wanted_weights),),
+    "cannot check a checkpoint before it is loaded. Overlapping updates can end the server, and a separate drafter makes an "
+    "update fail.",
+    parts=(
+        Part(Place.HTTP_SERVER, start=server.start_wanted_weights),
+        Part(
+            Place.SCHEDULER,
+            needs.TARGET_UPDATES,
+            (
+                *declare_patches(
+                    "to keep the target's weights from a separate drafter",
+                    {needs.WEIGHT_UPDATER: "update_weights_from_disk load_weights_from_distributed"},
+                    replacement="updates that skip a drafter with its own checkpoint",
+                ),
+                *declare_patches(
+                    "to refuse a router's checkpoint that lacks a tensor",
+                    {needs.WEIGHT_MANAGER: "update_weights_from_disk"},
+                    replacement="an update that must replace every tensor",
+                ),
+            ),
+            start=scheduler.start_target_updates,
+        ),
+    ),
 )
 
 _LIVENESS = Feature(

@@ -25,10 +25,12 @@ _DEFAULT_SECONDS = 600.0
 class _NamedTensors:
     """Presents fetched weights to SGLang's weight loader as a sized iterable of (name, tensor) pairs.
 
-    It copies one tensor at a time, whereas a list would hold a second copy of the whole checkpoint.
+    It copies one tensor at a time, whereas a list would hold a second copy of the whole checkpoint. With ``is_whole_target``,
+    they replace the target model's weights, and a separate drafter must not load them.
     """
 
-    def __init__(self, weights: Weights) -> None:
+    def __init__(self, weights: Weights, *, is_whole_target: bool) -> None:
+        self.is_whole_target = is_whole_target
         self._weights = weights
 
     def __len__(self) -> int:
@@ -69,9 +71,9 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     previous.close()
     state[BACKEND] = client, (stack := ExitStack())
     weights = stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout")))
-    tensors = _NamedTensors(weights)
+    tensors = _NamedTensors(weights, is_whole_target=bool(payload.get("must_be_whole")))
     weakref.finalize(tensors, stack.close)
-    if payload.get("must_be_whole"):
+    if tensors.is_whole_target:
         require_fit(find_directory(get_model().model_path, get_model().revision), weights)
     for role, runner in context.runners:
         # Refuse weights with a separate lm_head if the model ties lm_head to its input embeddings. A draft model needs no such

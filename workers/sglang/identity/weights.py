@@ -206,10 +206,8 @@ def describe_draft() -> str:
     if (spec := runtime.read_draft_settings()) is None:
         return ""
     model = get_model()
-    path = spec.speculative_draft_model_path
-    revision = spec.speculative_draft_model_revision
-    is_separate = path and (path != model.model_path or (revision or "main") != (model.revision or "main"))
-    parts = [_hash_draft(path, revision)] if is_separate else []
+    path = runtime.find_separate_drafter()
+    parts = [_hash_draft(path, spec.speculative_draft_model_revision)] if path else []
     if (quantization := spec.speculative_draft_model_quantization) != model.quantization and quantization:
         parts.append(f"quantization {quantization}")
     if (dtype := spec.speculative_draft_kv_cache_dtype) != model.kv_cache_dtype and dtype:

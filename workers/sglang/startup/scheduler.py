@@ -78,6 +78,12 @@ def join_pool(scheduler: Any) -> None:
     scheduler.kvferry_membership = Membership(scheduler)
 
 
+def start_target_updates(_: Rank) -> None:
+    from kvferry.workers.sglang.compat import target_updates
+
+    target_updates.install()
+
+
 def require_equal_features(rank: Rank) -> None:
     """Raise ConfigError if ranks that run the same batches have different features, with which they would deadlock."""
     choices: set[frozenset[str]] = set()

@@ -42,8 +42,8 @@ __all__ = [
     "watch_weights",
 ]
 
-_WEIGHT_RPCS = ("reload_weights", "finish_weight_update", "kvferry_set_weight_version", "kvferry_fetch_weights")
-_RELOAD_RPCS = ("reload_weights", "kvferry_fetch_weights")
+_RELOAD_RPCS = ("reload_weights", "kvferry_fetch_weights", "kvferry_load_checkpoint")
+_WEIGHT_RPCS = (*_RELOAD_RPCS, "finish_weight_update", "kvferry_set_weight_version")
 _LIVENESS_SECONDS = 0.5
 
 Handler = Callable[..., Any]

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+from kvferry.common.protocol.weight_status import parse_weight_status
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.asgi import App
 from kvferry.workers.vllm.compat.liveness import call_cores, call_every_core
@@ -97,6 +98,10 @@ class _Engines:
 
     async def is_paused(self) -> bool:
         return bool(await self._client.is_paused())
+
+    async def is_broken(self) -> bool:
+        statuses = await call_every_core(self._client.engine_core, _METHOD)
+        return any(parse_weight_status(each).failure for each in statuses)
 
     async def pause(self, mode: str) -> None:
         await self._client.pause_generation(mode=mode, clear_cache=True)

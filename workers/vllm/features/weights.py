@@ -21,6 +21,7 @@ _UPDATE_HOOK = "connector hooks before and after a change of weights"
 _NAMING_HOOK = "a digest of the loaded weights and adapters"
 _RPC_HOOK = "RPCs that a connector can register"
 _RELOAD = f"{names.WORKER}reload_weights"
+_RUNNER = "vllm.v1.worker.gpu.model_runner:GPUModelRunner."
 _UPDATE_METHODS = (
     "reload_weights",
     "start_weight_update",
@@ -52,7 +53,7 @@ _IN_WORKER = Part(
         "to identify weights and adapters",
         {
             names.WORKER_BASE: "get_model model_runner vllm_config",
-            "vllm.config:": "ParallelConfig.enable_eplb WeightTransferConfig.backend",
+            "vllm.config:": "ParallelConfig.enable_eplb ParallelConfig.enable_expert_parallel WeightTransferConfig.backend",
             "vllm.lora.worker_manager:WorkerLoRAManager.": "list_adapters lora_config",
             "vllm.lora.request:": "LoRARequest.lora_name",
             "vllm.v1.worker.lora_model_runner_mixin:": "LoRAModelRunnerMixin.lora_manager",
@@ -72,7 +73,7 @@ _IN_WORKER = Part(
         Patch("vllm.model_executor.models:Model.load_weights", "to hash what is loaded", _NAMING_HOOK, is_optional=True),
         *(
             Patch(f"{names.WORKER}kvferry_{name}", "to name, fetch and query weights", _RPC_HOOK, is_optional=True)
-            for name in ("set_weight_version", "fetch_weights", "get_weight_status")
+            for name in ("set_weight_version", "fetch_weights", "load_checkpoint", "get_weight_status")
         ),
     ),
     start=updates.RankHooks,
@@ -93,8 +94,24 @@ _IN_GPU_WORKER = Part(
                 "vllm.distributed.weight_transfer.nccl_engine:": "NCCLWeightTransferEngine._plan>=0.34",
             },
         ),
+        *declare_needs(
+            "to load published weights into an MTP drafter",
+            {
+                _RUNNER: "draft_context>=0.36 get_draft_model>=0.36",
+                "vllm.config:": "set_current_vllm_config>=0.36",
+                "vllm.config:SpeculativeConfig.": "apply_draft_overrides>=0.36 prefill_context_kv_only>=0.36",
+                "vllm.model_executor.model_loader.": "reload.inplace:reload_weights(model_config,load_config)>=0.36 "
+                "utils:get_draft_load_config>=0.36",
+            },
+        ),
     ),
     patches=(
+        Patch(
+            f"{_RUNNER}reload_weights",
+            "to load published weights into an MTP drafter",
+            "a reload from tensors that includes the drafter",
+            since="0.36",
+        ),
         *(Patch(names.WORKER + method, "to notice weight updates", _UPDATE_HOOK) for method in _UPDATE_METHODS),
         Patch(f"{names.WORKER}reset_weights", "to notice weight updates", _UPDATE_HOOK, since="0.32"),
         Patch(f"{names.WORKER}compile_or_warm_up_model", "to take a first checksum of the parameters", _NAMING_HOOK),

@@ -181,6 +181,13 @@ class Checkpoints:
             return unknown(str(error))
         return identity
 
+    def locate_loaded(self) -> str:
+        """Return the path from which the latest checkpoint can be loaded again, or "" if its files are gone."""
+        model = self._engine.model_config
+        with suppress(ModelFilesError):
+            return str(model.model_weights or model_directory(model.model, model.revision))
+        return ""
+
     def identify_reload(self, started_ns: int) -> WeightIdentity | None:
         """Return the weight identity after ``reload_weights``, which equals that of an engine started on the same files.
 

@@ -23,6 +23,9 @@ class Engines(Protocol):
 
     async def is_paused(self) -> bool: ...
 
+    async def is_broken(self) -> bool:
+        """Return whether a failed update has left a model on which a step would crash."""
+
     async def pause(self, mode: str) -> None:
         """Pause, and clear the KV cache, which lends its memory to a load only if it is empty."""
 
@@ -79,7 +82,12 @@ class ControlMiddleware:
         async with self._lock:
             if call.action is Action.LOAD:
                 return await self._load_while_paused(call)
-            await (engines.pause(call.in_flight) if call.action is Action.PAUSE else engines.resume())
+            if call.action is Action.PAUSE:
+                await engines.pause(call.in_flight)
+            elif await engines.is_broken():  # The load of a replaced update may have failed since the router last looked.
+                return "a failed update has left its model incomplete"
+            else:
+                await engines.resume()
             return ""
 
     async def _load_while_paused(self, call: Control) -> str:
@@ -89,6 +97,8 @@ class ControlMiddleware:
         try:
             return await self._load(call)
         finally:
+            if await self._engines.is_broken():  # It then refuses new requests, but would run those that it has kept.
+                await self._engines.pause("abort")
             await self._engines.resume()
 
     async def _load(self, call: Control) -> str:
@@ -96,9 +106,9 @@ class ControlMiddleware:
         engines = self._engines
         if call.handle:
             results = await engines.call_ranks("kvferry_fetch_weights", handle=call.handle, must_be_whole=True)
-            if errors := [each["error"] for each in results if "error" in each]:
-                return str(errors[0])
         else:
-            await engines.call_ranks("reload_weights", weights_path=call.checkpoint)
+            results = await engines.call_ranks("kvferry_load_checkpoint", checkpoint=call.checkpoint)
+        if errors := [each["error"] for each in results if "error" in each]:
+            return str(errors[0])
         await engines.call_ranks("kvferry_set_weight_version", version=call.version)
         return ""

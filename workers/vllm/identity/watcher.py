@@ -12,6 +12,7 @@ follows.
 from __future__ import annotations
 
 import hashlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -23,6 +24,9 @@ from typing import Any
 import torch
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.errors import LayoutMismatchError
+from kvferry.workers.client.outline import TensorType
+from kvferry.workers.tensor_fit import find_tensor_misfit, get_type, is_examined, read_model
 from kvferry.workers.vllm.compat.runtime import has_load_plan, watch_weights
 from kvferry.workers.vllm.identity.copies import WeightLabels
 from kvferry.workers.vllm.identity.inputs import Adapters
@@ -32,6 +36,8 @@ from kvferry.workers.vllm.identity.weights import PENDING, Origin, Update, Weigh
 from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
+
+log = logging.getLogger(__name__)
 
 # The weight transfer backends whose updates can be checksummed, because they pass every tensor through the model's load_weights.
 # They bypass it if vLLM's ``use_load_plan`` is set.
@@ -74,6 +80,8 @@ class WeightWatcher(RankWeights):
         # Whether the weight update in progress writes to the model or to the draft model. It is None between updates.
         self._session_target: str | None = None
         self._num_loads = 0
+        # The tensors that the model has read during :meth:`load_checkpoint`, if their types could not be checked beforehand.
+        self._loaded_types: dict[str, TensorType] | None = None
         self._num_initial_placeholders = self._count_placeholders()
         self._num_adapter_swaps = 0
         if self._engine.lora_config:
@@ -94,6 +102,7 @@ class WeightWatcher(RankWeights):
         if self.report.identity == PENDING:
             self._initial.add_done_callback(self._note_digest)
         worker.kvferry_set_weight_version = self.set_version
+        worker.kvferry_load_checkpoint = self.load_checkpoint
         worker.kvferry_get_weight_status = self._get_status
 
     def start(self) -> WeightReport:
@@ -115,6 +124,37 @@ class WeightWatcher(RankWeights):
         if _MODEL in self._failures and not self._lacks_parameters():
             del self._failures[_MODEL]
         self._end_update()
+
+    def load_checkpoint(self, checkpoint: str) -> dict[str, str]:
+        """Load a router's checkpoint. The result has an ``error`` unless that has replaced every tensor with one that fits.
+
+        Routers can restore only the weights that they have had loaded, so after a failure this restores an unnamed checkpoint.
+        """
+        previous = self.checkpoints.locate_loaded() if self._identify().origin is Origin.CHECKPOINT else ""
+        try:
+            self._reload_whole(checkpoint)
+        except Exception as error:  # vLLM would leave the other ranks' responses unread.
+            log.exception("cannot load the checkpoint")
+            if previous:
+                self._worker.reload_weights(weights_path=previous)
+            return {"error": str(error) or repr(error)}
+        return {}
+
+    def _reload_whole(self, checkpoint: str) -> None:
+        model = read_model(self.checkpoints.directory)
+        loaded: dict[str, TensorType] = {}
+        self._loaded_types = None if is_examined(checkpoint) else loaded
+        try:
+            self._worker.reload_weights(weights_path=checkpoint)
+        finally:
+            self._loaded_types = None
+        if self._engine.parallel_config.enable_expert_parallel:  # The loader may skip the experts of other ranks.
+            model = model.without_experts()
+        if loaded and (misfit := find_tensor_misfit(model, loaded)):
+            self._failures[_MODEL] = "a checkpoint has not replaced all of the model's weights"
+            self._replace_identity(unknown("a weight update failed"))
+            self._end_update()
+            raise LayoutMismatchError("the checkpoint does not replace the model's weights", why=misfit)
 
     def _get_status(self) -> RankStatus:
         # Report the weights as unknown until an update has been identified. Reporting their previous identity could keep requests
@@ -356,6 +396,8 @@ class WeightWatcher(RankWeights):
 
     def _record(self, weight: tuple[str, torch.Tensor]) -> tuple[str, torch.Tensor]:
         name, tensor = weight[:2]
+        if self._loaded_types is not None:
+            self._loaded_types[name] = get_type(tensor)
         if is_readable(tensor):
             # A tensor with NaNs is only a partial write, because vLLM's sparse updates mark unchanged elements with NaN.
             self._update.add(name, tensor_checksum(tensor), is_patch=tensor.is_floating_point() and bool(tensor.isnan().any()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -9,8 +10,9 @@ from typing import Any
 import torch
 
 from kvferry.errors import KvferryError
-from kvferry.workers.client import Client
-from kvferry.workers.tensor_fit import require_fit
+from kvferry.workers.client import Client, Weights
+from kvferry.workers.tensor_fit import read_model, require_fit
+from kvferry.workers.vllm.compat.draft_reload import NamedTensors, WeightsWithDraft, reload_drafter_with_target
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 
 __all__ = ["install_weight_fetcher"]
@@ -45,13 +47,21 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
                 return {"error": str(error)}
             if num_failed := _count_failed_ranks(has_failed=False):
                 return {"error": f"{num_failed} other ranks could not fetch the weights {weights.version}"}
-            # Each tensor is cloned, because vLLM's loaders may modify or keep it while the sidecar serves the same memory to
-            # peers.
-            worker.reload_weights(weights_iterator=((name, torch.as_tensor(each).clone()) for name, each in weights.items()))
+            tensors: NamedTensors = _copy_each(weights, weights)
+            if draft_names := read_model(model_dir).select_for_drafter(weights.keys()):
+                tensors = WeightsWithDraft(tensors, _copy_each(weights, draft_names))
+            worker.reload_weights(weights_iterator=tensors)
             worker.kvferry_set_weight_version(weights.version)
             return {"handle": weights.handle}
 
     worker.kvferry_fetch_weights = fetch_weights
+    reload_drafter_with_target(worker)
+
+
+def _copy_each(weights: Weights, names: Iterable[str]) -> NamedTensors:
+    """Yield copies, because vLLM's loaders may modify or keep a tensor while the sidecar serves the same memory to peers."""
+    for name in names:
+        yield name, torch.as_tensor(weights[name]).clone()
 
 
 def _count_failed_ranks(*, has_failed: bool) -> int:

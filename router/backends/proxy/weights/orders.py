@@ -164,11 +164,11 @@ class WeightOrders:
             with contextlib.suppress(KvferryError):
                 await self.exchange(monitor)
 
-    async def exchange(self, monitor: ProxyMonitor, checkpoint: str | None = None) -> Reply:
-        """Compare the order with an instance's copy, and have the instance examine ``checkpoint``. Raises KvferryError."""
+    async def exchange(self, monitor: ProxyMonitor, checkpoint: str | None = None, handle: str = "") -> Reply:
+        """Compare the order with an instance's copy, and have it examine ``checkpoint`` or ``handle``. Raises KvferryError."""
         client = monitor.client
         where = Where(peer=client.name)
-        body = msgspec.json.encode(Query(self._build_copy(monitor), checkpoint))
+        body = msgspec.json.encode(Query(self._build_copy(monitor), checkpoint, handle))
         headers = {"content-type": "application/json", SIGNATURE_HEADER: self.sign(body)}
         try:
             async with running_timeout(_COPY_SECONDS if checkpoint is None else MAX_CALL_SECONDS):

@@ -85,15 +85,16 @@ class WeightUpdater:
             errors = await _run_each(monitors, self._refresh)
         return [each for each in monitors if each.client.name not in errors and not each.is_leaving]
 
-    async def examine(self, monitor: ProxyMonitor, checkpoint: str) -> Reply:
-        """Return the digests of a checkpoint and of the instance's first one. Raises KvferryError if it could not load it."""
+    async def examine(self, monitor: ProxyMonitor, checkpoint: str, handle: str) -> Reply:
+        """Return the digests of a checkpoint and of the instance's first one. Raises KvferryError if a load would fail."""
         await self._check(monitor)
         if monitor.wanted_revision is None:
             return Reply(Copy())
-        reply = await await_while_alive(monitor, self._orders.exchange(monitor, checkpoint))
+        reply = await await_while_alive(monitor, self._orders.exchange(monitor, checkpoint, handle))
         if reply.problem:
             where = Where(peer=monitor.client.name)
-            raise PeerUnavailableError(f"the checkpoint {checkpoint!r} cannot be loaded", where=where, why=reply.problem)
+            source = "the handle" if handle else f"the checkpoint {checkpoint!r}"
+            raise PeerUnavailableError(f"{source} cannot be loaded", where=where, why=reply.problem)
         return reply
 
     async def issue(self, order: WeightOrder, report: Report = lambda _: None) -> None:
@@ -235,7 +236,7 @@ class WeightUpdater:
 
     async def _verify(self, order: WeightOrder, monitor: ProxyMonitor) -> None:
         """Fail unless an instance can load the order's weights. A trainer may have overwritten the checkpoint with later ones."""
-        reply = await self.examine(monitor, order.checkpoint)
+        reply = await self.examine(monitor, order.checkpoint, order.handle)
         if order.known and reply.origin and reply.origin not in order.known:
             what = "the instance has started from a checkpoint that the fleet has never had"
             hint = f"Run `kvferry weights --clear` to deploy it, or repeat the command for {order.version!r} to replace it."

@@ -17,7 +17,7 @@ from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import listening
-from tests.fakes.weights import UpdatableEngine, write_checkpoint
+from tests.fakes.weights import UpdatableEngine, describe_handle, write_checkpoint
 from tests.support.redis_server import RedisServer
 
 ADMIN = {"authorization": "Bearer operator"}
@@ -202,7 +202,7 @@ async def test_name_of_an_earlier_version_is_accepted_only_for_its_own_weights(f
     await fleet.start()
     await fleet.update(1)
     await fleet.update(2)
-    for source in ({"checkpoint": fleet.save(3)}, {"handle": "published again"}):
+    for source in ({"checkpoint": fleet.save(3)}, {"handle": describe_handle("step-1", "weight")}):
         reused = await fleet.call(version="step-1", **source)
         assert "already names other weights" in reused.json()["message"]
     assert (await fleet.update(1)).status_code == 200
@@ -223,6 +223,15 @@ async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
     assert "shape mismatch" in (await fleet.update(2)).json()["message"]
     assert (await fleet.call("GetCluster")).json()["wantedWeights"] == {"m": "step-1"}
     assert await fleet.generate(2) == {1}
+
+
+async def test_handle_that_lacks_a_tensor_is_refused_before_any_instance_is_paused(fleet):
+    await fleet.start()
+    for server in fleet.servers.values():
+        server.restart(fleet.save(0))
+    response = await fleet.call(version="step-1", handle=describe_handle("step-1"))
+    assert "it lacks the tensor 'weight'" in response.json()["message"]
+    assert not any(server.calls for server in fleet.servers.values())
 
 
 @only_vllm

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from kvferry.common.protocol.wanted_weights import CONTROL_PATH, Action, Control
+from kvferry.common.protocol.weight_status import WeightStatus
 from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
 from kvferry.workers.vllm.compat.weight_status import add_weight_status
 
@@ -22,8 +23,12 @@ class Client:
         self.fetched = {b"0": {"handle": "h"}, b"1": {"handle": "h"}}
         self.calls = []
         self.paused = False
+        self.failure = ""
+        self.pauses = []
 
     async def _call_utility_async(self, method, *args, engine):
+        if method == "kvferry_get_weight_status":
+            return WeightStatus(failure=self.failure).encode()
         if method != "collective_rpc":
             return False
         self.calls.append((args[0], engine, self.paused))
@@ -34,6 +39,7 @@ class Client:
 
     async def pause_generation(self, mode, clear_cache):
         self.paused = clear_cache
+        self.pauses.append(mode)
 
     async def resume_generation(self):
         self.paused = False
@@ -68,6 +74,17 @@ async def test_no_engine_is_named_if_the_second_cannot_fetch():
     response = await send(client, LOAD, "key")
     assert (response.status_code, response.json()) == (409, {"error": "the trainer has left"})
     assert {method for method, *_ in client.calls} == {"kvferry_fetch_weights"}
+
+
+async def test_engine_with_an_incomplete_model_runs_no_request():
+    client = Client()
+    client.fetched[b"0"] = {"error": "out of memory"}
+    client.failure = "reload_weights has left the model incomplete"
+    await send(client, LOAD, "key")
+    assert client.pauses == ["keep", "abort"]
+    client.paused = True
+    assert (await send(client, Control(Action.RESUME), "key")).status_code == 409
+    assert client.paused
 
 
 @pytest.mark.parametrize(("engine_key", "key"), [("key", "other"), ("key", ""), ("", "")])

@@ -1,0 +1,66 @@
+"""Patches a scheduler to keep the target model's weights from a separate drafter, and to check a router's checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+
+from kvferry.common.protocol.wanted_weights import WHOLE_FIELD
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.loaded_files import find_directory
+from kvferry.workers.sglang.compat.runtime import find_separate_drafter, get_model
+from kvferry.workers.tensor_fit import ModelTensors, is_examined, read_model, stream_fitting
+
+_KEPT = True, "The draft model has its own checkpoint, and keeps its weights."
+
+
+@cache
+def install() -> None:
+    """Call this while the scheduler starts. An update later changes the model's path."""
+    if drafter := find_separate_drafter():
+        intercept(WeightUpdater, "update_weights_from_disk", partial(_load_checkpoint, drafter))
+        intercept(WeightUpdater, "load_weights_from_distributed", partial(_load_tensors, drafter))
+    model = read_model(find_directory(get_model().model_path, get_model().revision))
+    intercept(SchedulerWeightUpdaterManager, "update_weights_from_disk", partial(_update_from_disk, model))
+
+
+def _is_drafter(updater: Any, path: str) -> bool:
+    """A server can have an MTP drafter beside the separate one."""
+    return bool(updater.model_config.is_draft_model and updater.model_config.model_path == path)
+
+
+def _load_checkpoint(drafter: str, load: Callable[..., Any], updater: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return _KEPT if _is_drafter(updater, drafter) else load(updater, *args, **kwargs)
+
+
+def _load_tensors(drafter: str, load: Callable[..., Any], updater: Any, /, named_tensors: Any) -> Any:
+    is_targets = getattr(named_tensors, "is_whole_target", False)
+    return _KEPT if is_targets and _is_drafter(updater, drafter) else load(updater, named_tensors)
+
+
+def _update_from_disk(model: ModelTensors, update: Callable[..., Any], manager: Any, /, recv_req: Any) -> Any:
+    """If the checkpoint does not fit, SGLang's loader gets an error, and goes back to the previous one."""
+    if WHOLE_FIELD not in (recv_req.manifest or {}) or is_examined(recv_req.model_path):
+        return update(manager, recv_req)
+    with _checking_next_load(manager.tp_worker.model_runner.model, model):
+        return update(manager, recv_req)
+
+
+@contextmanager
+def _checking_next_load(module: Any, model: ModelTensors) -> Iterator[None]:
+    original = module.load_weights
+
+    def load(weights: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
+        module.load_weights = original
+        return original(stream_fitting(model, weights), *args, **kwargs)
+
+    module.load_weights = load
+    try:
+        yield
+    finally:
+        module.load_weights = original
