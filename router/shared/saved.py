@@ -60,8 +60,9 @@ class SavedTopics:
         num_changes = topic.num_changes
         if num_changes == self._num_saved[topic.name]:
             return
+        loop = asyncio.get_running_loop()
         try:
-            await asyncio.wrap_future(self._writer.submit(self._write, topic.name, topic.describe_all(), time.time()))
+            await loop.run_in_executor(self._writer, self._write, topic.name, topic.describe_all(), time.time())
         except ConfigError as error:
             if not self._has_failed:
                 log.warning("a restart while a model has no instance will lose its wanted weights and adapters: %s", error)

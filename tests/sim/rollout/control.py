@@ -12,13 +12,19 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from tests.sim.rollout import weight_names
+from kvferry.common.protocol.wanted_weights import WHOLE_FIELD
+from tests.sim.rollout import sources, weight_names
 from tests.sim.rollout.plan import Event
 from tests.sim.rollout.scheduler import EngineError
 
 _POLL_SECONDS = 0.1
 _RESTART_SECONDS = 5.0
+_SLOW_SECONDS = sources.MAX_CALL_SECONDS + 15
 _BROKEN = "broken"
+
+
+class _ResultError(EngineError):
+    """A failure that a rank of vLLM returns instead of raising it."""
 
 
 class Control:
@@ -39,6 +45,7 @@ class Control:
         self._held = set()  # The requests that SGLang's API server has not passed on yet.
         self._num_writers = 0
         self._has_session = False
+        self._was_resumed_for_router = False
         self.mode = ""
         self.slept_at = math.inf
         self.is_in_update = False
@@ -85,6 +92,8 @@ class Control:
         if not self._is_vllm or (job and job.is_aborted):
             return
         if self.is_broken or self.is_asleep:
+            if self._was_resumed_for_router:
+                self._world.report(f"engine died: {instance.name} has been resumed without usable weights")
             self.crash()
             await asyncio.Future()
         if instance.announced_weights != instance.weights_name:
@@ -111,8 +120,9 @@ class Control:
         while self.mode == mode and not all(map(self.holds, self._scheduler.jobs)):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def resume(self):
+    async def resume(self, *, is_for_router=False):
         async with self._use_core("resume"):
+            self._was_resumed_for_router = is_for_router
             if self.mode:
                 start, _ = self._instance.pauses.pop()
                 self._instance.pauses.append((start, self._world.now()))
@@ -133,23 +143,26 @@ class Control:
                 job.is_aborted = True
                 job.connection.history.was_aborted = True
 
-    async def load(self, weights, version=""):
-        """Load weights. vLLM's ``reload_weights`` takes no ``version``."""
+    async def load(self, weights, version="", *, is_checked=False):
+        """Load weights. vLLM's ``reload_weights`` takes no ``version``. With ``is_checked``, the plug-in watches the tensors."""
         waits = not (self._is_vllm or self.mode)  # SGLang's writer lock waits for the running requests, and holds new ones.
         self._num_writers += waits
         try:
             while waits and not self._held.issuperset(self._scheduler.jobs):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_SECONDS)
             async with self._use_core(f"load {weights}"):
-                await self._write(weights, version)
+                await self._write(weights, version, is_checked=is_checked)
         finally:
             self._num_writers -= waits
 
     async def name(self, version):
         async with self._use_core(f"name {version}"):
             self._instance.weights_name = version
-            if self._instance.settings.weights != version:
-                self._world.report(f"misnamed: {self._instance.name} calls {self._instance.settings.weights} {version}")
+            self._check_name(version)
+
+    def _check_name(self, version):
+        if self._instance.settings.weights != version:
+            self._world.report(f"misnamed: {self._instance.name} calls {self._instance.settings.weights} {version}")
 
     async def read_statuses(self):
         """Return what vLLM's engine processes report to ``/health``."""
@@ -180,7 +193,10 @@ class Control:
         body = connection.body
         if "payload" in body and not self._has_session:
             raise EngineError(400, "plugin_weight_update must run between begin_weight_update() and end_weight_update()")
-        await self.load(_read_source(body.get("model_path") or body["payload"]["handle"]), body["weight_version"])
+        checkpoint = body.get("model_path", "")
+        weights = sources.read_weights(checkpoint, body.get("payload", {}).get("handle"))
+        is_checked = WHOLE_FIELD in body.get("manifest", ()) and checkpoint.startswith("hub/")
+        await self.load(weights, body["weight_version"], is_checked=is_checked)
 
     async def _serve_session(self, connection):
         begins = connection.path == "/begin_weight_update"
@@ -189,7 +205,7 @@ class Control:
                 raise EngineError(400, f"{'a' if begins else 'no'} weight-update session is {'already ' * begins}open")
             self._has_session = begins
 
-    async def _write(self, weights, version):
+    async def _write(self, weights, version, *, is_checked):
         world = self._world
         instance = self._instance
         self.loads.append(weights)
@@ -198,15 +214,25 @@ class Control:
         if outcome == "refused":
             world.totals["refused loads"] += 1
             raise EngineError(status, "the engine has refused the weights")
+        if outcome == "slow":
+            world.totals["loads that outlast every timeout"] += 1
+            instance.note_fault()
+            await asyncio.sleep(_SLOW_SECONDS)
+            instance.note_trouble()
         await asyncio.sleep(world.plan.training.load_seconds)
+        if world.plan.training.is_partial(weights):
+            if is_checked:
+                self._refuse_partial()
+            weights = f"{weights} over {instance.settings.weights}"
         instance.weights_name = world.draw_name()
-        if outcome == "broken":
+        if outcome in ("broken", "rank"):
             world.log(f"{instance.name} is left with incomplete weights")
-            world.totals["loads that break an engine"] += 1
+            world.totals["loads that fail on one rank" if outcome == "rank" else "loads that break an engine"] += 1
             instance.change(weights=_BROKEN)
             instance.note_fault()
-            raise EngineError(status, "the load has failed halfway")
+            raise (_ResultError if outcome == "rank" else EngineError)(status, "the load has failed halfway")
         instance.change(weights=weights)
+        world.totals["loads of NaN weights"] += world.plan.training.is_nan(weights)
         if self._is_vllm:
             instance.weights_name = version or weight_names.CHECKPOINT_PREFIX + weights
             return
@@ -214,6 +240,17 @@ class Control:
             raise EngineError(status, "Weights were updated, but the cache was not flushed")
         instance.weights_name = version
         instance.announced_weights = version
+        self._check_name(version)
+
+    def _refuse_partial(self):
+        """Go back to the previous checkpoint, which vLLM's plug-in does only if those weights have no version."""
+        instance = self._instance
+        self._world.totals["partial checkpoints found in a load"] += 1
+        if self._is_vllm and not instance.weights_name.startswith(weight_names.CHECKPOINT_PREFIX):
+            instance.weights_name = self._world.draw_name()
+            instance.change(weights=_BROKEN)
+            instance.note_fault()
+        raise _ResultError(400, "the checkpoint does not replace the model's weights")
 
     @asynccontextmanager
     async def _use_core(self, call):
@@ -247,25 +284,28 @@ class VllmEngines:
         await self._control._wait_for_core()
         return bool(self._control.mode)
 
+    async def is_broken(self):
+        await self._control._wait_for_core()
+        return self._control.is_broken
+
     async def pause(self, mode):
         await self._control.pause(mode)
 
     async def resume(self):
-        await self._control.resume()
+        await self._control.resume(is_for_router=True)
 
-    async def call_ranks(self, method, weights_path="", handle="", version="", **_):
+    async def call_ranks(self, method, checkpoint="", handle="", version="", **_):
         if method == "kvferry_set_weight_version":
             await self._control.name(version)
-        else:
-            await self._control.load(_read_source(weights_path or handle), _read_source(handle))
-        return [{}]
+            return [None, None]
+        weights = sources.read_weights(checkpoint, handle)
+        try:
+            await self._control.load(weights, weights if handle else "", is_checked=checkpoint.startswith("hub/"))
+        except _ResultError as error:
+            return [{}, {"error": str(error)}]
+        return [{}, {}]
 
 
 def _is_running(job):
     """A decode request that still waits for its KV is not."""
     return job.has_run or (job.has_arrived and job.connection.attempt is None)
-
-
-def _read_source(source):
-    """Return the weights of a checkpoint or a handle."""
-    return source.rpartition("/")[2]

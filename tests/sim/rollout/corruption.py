@@ -26,7 +26,9 @@ _DETECTION_SECONDS = 8.0
 
 
 class Corruption:
-    """``kind`` is what yields NaN in this run: an "instance", a "request", "nothing", or None if engines lack the feature.
+    """``kind`` is what yields NaN in this run: an "instance", a "request", a trainer's "weights" or "nothing".
+
+    It is None if engines lack the feature.
 
     Attributes:
         corrupt_salts: Those under which the store has corrupt KV.
@@ -43,8 +45,8 @@ class Corruption:
             self.kind = None
         if plan.spares_bystanders:  # Such a fleet can spare only the two instances that its plan ends.
             self.kind = None
-        if plan.training:  # Its checks expect every instance to serve again.
-            self.kind = None
+        if plan.training:  # Its checks expect every instance to serve again, once it has good weights.
+            self.kind = "weights" if any(each.is_nan for each in plan.training.steps) else None
         self.engines = {}
         self.culprit = None
         self.corrupt_salts = set()
@@ -122,7 +124,9 @@ class Corruption:
         world.log(f"WITHDRAW {withdrawal.label}, because {withdrawal.cause}")
         # A router cannot tell whether a lost instance had supplied the first NaNs. That costs the cache, but no instance.
         was_lost = withdrawal.is_lifted and any(each.troubled_at > 0 or each.is_dead for each in blamed)
-        if self.culprit not in blamed and not (was_lost and self.kind != "nothing"):
+        has_had_nans = any(self.engines[each].has_had_nan_weights for each in blamed)
+        world.totals["withdrawals for NaN weights"] += has_had_nans
+        if self.culprit not in blamed and not has_had_nans and not (was_lost and self.kind != "nothing"):
             world.report(f"healthy instance withdrawn: {withdrawal.label}")
         self._disturb_all()
         router.backend.withdrawals.add([withdrawal])
@@ -170,6 +174,15 @@ class _Engine:
         for server in instance.servers:
             server.app._app = WithdrawalMiddleware(partial(self._route, server.app._app), self._call_scheduler)
 
+    @property
+    def has_had_nan_weights(self):
+        return self._corruption.kind == "weights" and any(map(self._world.plan.training.is_nan, self._instance.control.loads))
+
+    @property
+    def computes_nan(self):
+        training = self._world.plan.training
+        return training.is_nan(self._instance.settings.weights) if training else self.is_faulty
+
     def find_sender(self, kv, history):
         """Return the prefill that has computed KV, or else the running job that has offered it."""
         offering = [job for job in self.jobs if job.connection.history is history and job.has_run]
@@ -213,7 +226,7 @@ class _Engine:
     def _compute(self, job):
         job.is_corrupt |= self.is_faulty
         is_bad_request = self._corruption.kind == "request" and (job.adapter or job.connection.history.name == "r0")
-        self._state.num_nan_steps += bool(job.is_corrupt or is_bad_request)
+        self._state.num_nan_steps += bool(job.is_corrupt or is_bad_request or self.computes_nan)
         if job.is_corrupt:
             self._has_corrupt_cache |= job.salt == self.salt
             self._corruption.note_corrupt_step(self._instance, job)
@@ -225,7 +238,7 @@ class _Engine:
             await route(scope, receive, send)
             return
         await self._instance.scheduler.wait_for_step()
-        own = None if self.is_faulty else -1.0
+        own = None if self.computes_nan else -1.0
         if "logprobs" in body:
             await respond(send, 200, b"data: %b\n\n" % encode({"choices": [{"logprobs": {"token_logprobs": [own]}}]}))
             return
@@ -236,5 +249,5 @@ class _Engine:
             if prefill.is_dead or sender.salt != self.salt:
                 await respond(send, 500, b"{}")
                 return
-            logprobs = [[None], [None]] if sender.is_faulty else [[-1.0], [own]]
+            logprobs = [[None], [None]] if sender.computes_nan else [[-1.0], [own]]
         await respond(send, 200, encode({"meta_info": {"output_token_logprobs": logprobs}}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from dataclasses import replace
 from itertools import count
 
 from tests.sim.rollout import checks, usefulness
@@ -123,6 +124,14 @@ class Operators:
         called = [each.router for each in world.trainer.updates if each.router in running]
         await world.stop_router(called[-1] if called else running[0], is_killed=True)
         await world.start_router(event.seconds / 8)
+
+    async def scale_to_zero(self, _, event):
+        """Stop all instances, and restart a router before new ones start."""
+        world = self._world
+        world.totals["scalings to zero"] += 1
+        alive = [each for each in world.instances if not each.is_dead]
+        replacing = [self.kill(each, replace(event, successor=world.plan.slots[each.slot][1])) for each in alive]
+        await asyncio.gather(*replacing, self.restart_router(None, event))
 
     async def lose_directory(self, _, event):
         if not self._world.directory.is_down:

@@ -243,3 +243,23 @@ def dead_router_keeps_its_lease(_, leases, order):
 @_replaces("router.backends.proxy.weights.updater.WeightUpdater._wait_until_idle", "not awaited", needs_trainer=True)
 async def update_interrupts_requests(*_):
     pass
+
+
+@_replaces("workers.sglang.identity.update_lock.UpdateLock.__call__", "engine died", needs_trainer=True)
+async def sglang_updates_overlap(_, lock, *arguments):
+    await lock._app(*arguments)
+
+
+@_replaces("workers.wanted_weights._examine_handle", "misnamed", needs_trainer=True)
+def handle_is_not_examined(*_):
+    return ""
+
+
+@_replaces("router.shared.saved.SavedTopics.save", "outdated|no convergence", needs_trainer=True)
+async def orders_are_not_saved(*_):
+    pass
+
+
+@_replaces("router.backends.proxy.withdrawal.nans.NanWatcher._may_be_cured", "no convergence", needs_trainer=True)
+def nan_withdrawal_outlasts_its_weights(*_):
+    return False

@@ -21,6 +21,7 @@ from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.terms import Terms
+from kvferry.router.shared.saved import SavedTopics
 from tests.sim.loop import SimClock
 from tests.sim.rollout import checks
 from tests.sim.rollout.directory import Connection
@@ -73,6 +74,9 @@ class Router:
         if plan.training:
             self.cluster.shared._clock_offset = 0.0  # Without a directory, it would follow the real time.
             loops.append(self.backend.weight_updater.run())
+        if plan.training and not store:
+            self.cluster.shared.restore(SavedTopics(world.state_files, "orders"))
+            loops.append(self.cluster.shared.run())
         self._tasks = [world.loop.create_task(each) for each in loops]
 
     @property

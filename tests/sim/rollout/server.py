@@ -13,6 +13,7 @@ from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 from tests.sim.rollout import model, training_checks
 from tests.sim.rollout.adapter import Adapter, ProvingAdapter
 from tests.sim.rollout.scheduler import AbortedError, EngineError, Job, Step
+from tests.sim.rollout.sources import ORIGINAL
 
 CHAT_PATH = "/v1/chat/completions"
 
@@ -57,7 +58,7 @@ class Server(ABC):
 
     def _report_weights(self, app):
         """Add the middleware that only a run with a trainer needs."""
-        return WantedWeightsMiddleware(app)
+        return WantedWeightsMiddleware(app, ORIGINAL)
 
     def _answer_probe(self, connection):
         """Return the additional fields of the response to a router's own prompt."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from kvferry.common.protocol.trails import Feature, Offer
+from kvferry.common.waiting import shield
 from kvferry.workers.resume.middleware import CURRENT
+from kvferry.workers.sglang.identity.update_lock import UpdateLock
+from kvferry.workers.wanted_weights import RequiredWeightsMiddleware
 from tests.sim.rollout import checks, weight_names
 from tests.sim.rollout.scheduler import EngineError, Kv
 from tests.sim.rollout.server import Server
@@ -56,6 +59,34 @@ class SglangServer(Server):
         if is_suspended:
             await stream.flush_at(len(job.outputs[0]))
         return Offer(name, [instance.host], len(job.outputs[0]), is_suspended)
+
+    def _report_weights(self, app):
+        instance = self._instance
+        num_pending = 0
+
+        async def update(scope, receive, send):
+            """An API server has one future for the results of all updates, and only a running engine makes them take turns."""
+            nonlocal num_pending
+            if num_pending and instance.control.mode:
+                self._world.report(f"engine died: {instance.name} has got a result for a future that has one")
+            num_pending += 1
+            try:
+                await app(scope, receive, send)
+            finally:
+                num_pending -= 1
+
+        locked = UpdateLock(update)
+
+        async def serve(scope, receive, send):
+            if "weight" in scope["path"] and instance.control.find_route(scope["path"]):
+                await shield(instance.process.start(locked(scope, receive, send)))  # It outlasts its connection.
+            else:
+                await app(scope, receive, send)
+
+        async def has_weights(version):
+            return instance.announced_weights == version
+
+        return super()._report_weights(RequiredWeightsMiddleware(serve, has_weights))
 
     def _get(self, path):
         instance = self._instance

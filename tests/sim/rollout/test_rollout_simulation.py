@@ -43,6 +43,7 @@ def test_rollout_invariants_hold_while_a_trainer_updates_the_fleet(first, num_se
     assert done.returncode == 0, f"replay a seed with ARGS='--trainers=1 --plain=0':\n{done.stdout}{done.stderr}"
     min_counts = {"successful calls": 25, "failed calls": 5, "calls that lose their router": 2}
     min_counts |= {"refused loads": 5, "loads that break an engine": 2, "responses that name several weights": 2}
+    min_counts |= dict.fromkeys(("repeated calls", "calls with partial weights", "loads of NaN weights", "scalings to zero"), 2)
     min_counts |= {"runs in which the trainer calls the engines": 5, "complete answers": 200}
     check_counts(done.stdout, min_counts)
 
@@ -98,6 +99,8 @@ def test_rollout_invariants_hold_on_plain_servers():
 @pytest.mark.parametrize(
     "seed",
     [
+        pytest.param(91, id="a resume waits behind a replaced update's load, which breaks the engine"),
+        pytest.param(252, id="all instances leave before one has tried the unusable weights"),
         pytest.param(2000383, id="a drained instance returns with the original weights"),
         pytest.param(4001819, id="vLLM begins to load weights before the router has judged the abort of its pause"),
         pytest.param(7000376, id="a hung engine runs a pause after its router has died"),

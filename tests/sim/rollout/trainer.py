@@ -9,11 +9,11 @@ from random import Random
 
 from kvferry.errors import KvferryError
 from kvferry.proto import admin_pb2 as pb
-from tests.sim.rollout import training_checks
+from tests.sim.rollout import sources, training_checks
 from tests.sim.rollout.scheduler import EngineError
 
 _FAILURE_RATE = 0.25
-_MAX_CALL_SECONDS = 150.0
+_MAX_CALL_SECONDS = 200.0
 _POLL_SECONDS = 0.25
 
 
@@ -43,6 +43,7 @@ class Trainer:
         self.rng = Random(f"training {world.plan.seed}")
         self.updates = []
         self.has_finished = False
+        self._has_slowed = False
 
     async def run(self):
         world = self._world
@@ -52,6 +53,7 @@ class Trainer:
             if self._training.calls_engines:
                 await self._update_engines(step)
             else:
+                calls += [world.spawn(self._echo(step, delay)) for delay in step.echoes]
                 calls.append(world.spawn(self._call_routers(step)))
                 await asyncio.wait(calls[-1:], timeout=step.patience)
         await asyncio.gather(*calls)
@@ -61,18 +63,25 @@ class Trainer:
         world.spawn(self._keep_repairing())
 
     def draw_outcome(self, weights):
-        """Return whether a load is "refused", leaves its engine "broken", or neither."""
+        """Return one of the plan's ``failures`` for a load, or ""."""
         training = self._training
         if not training.calls_engines and any(each.is_unusable and each.version == weights for each in training.steps):
-            return self.rng.choice(training.failures or ("refused",))
+            return self.rng.choice([each for each in training.failures if each != "slow"] or ["refused"])
         has_failure = training.failures and not self.has_finished and self.rng.random() < _FAILURE_RATE
-        return self.rng.choice(training.failures) if has_failure else ""
+        outcome = self.rng.choice(training.failures) if has_failure else ""
+        if outcome == "slow" and self._has_slowed:  # A call's time limit allows for one.
+            return ""
+        self._has_slowed |= outcome == "slow"
+        return outcome
+
+    async def _echo(self, step, delay):
+        await asyncio.sleep(delay)
+        self._world.totals["repeated calls"] += 1
+        await self._call(**_describe_call(step))
 
     async def _call_routers(self, step):
-        fields = {"version": step.version, step.source: f"hub/{step.version}", "rolling": step.is_rolling}
-        fields = {"clear": True} if step.source == "clear" else fields | {"in_flight": step.in_flight}
         for _ in range(1 + step.num_repeats):
-            update = await self._call(**fields)
+            update = await self._call(**_describe_call(step))
             if update.has_succeeded or update is not self.updates[-1] or step.patience is not None:
                 return
             await asyncio.sleep(self.rng.choice((0, 1)))
@@ -179,3 +188,9 @@ class Trainer:
                     await self._call_engine(instance, (self._pause, self._load, self._resume), last)
                 elif instance.control.is_broken and not training_checks.can_replay(world):
                     instance.control.crash()
+
+
+def _describe_call(step):
+    if step.source == "clear":
+        return {"clear": True}
+    return {"version": step.version, "rolling": step.is_rolling, "in_flight": step.in_flight, **sources.describe_source(step)}

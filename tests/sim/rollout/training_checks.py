@@ -44,6 +44,8 @@ def check_request(world, history):
 
 def check_call(world, update, error):
     """Judge a call of UpdateWeights that has just returned."""
+    if world.plan.training.is_partial(update.version):
+        world.totals["calls with partial weights"] += 1
     if not _is_calm(world):
         return
     if error:
@@ -62,7 +64,8 @@ def check_routers_call(world, instance, path):
         world.report(f"meddling: a router calls {path} of {instance.name}, which its trainer updates")
     # An operator can put it to sleep between a router's check and its call.
     was_asleep = instance.troubled_at < control.slept_at < world.now() - 0.5
-    if path in ("/resume", "/continue_generation") and _shares_state(world) and (control.is_broken or was_asleep):
+    is_unguarded = control.is_broken and world.plan.engine == "sglang"  # vLLM's plug-in refuses the call.
+    if path in ("/resume", "/continue_generation") and _shares_state(world) and (is_unguarded or was_asleep):
         world.report(f"harmful resume: {instance.name} has no usable weights")
     is_rolling = all(each.is_rolling for each in world.plan.training.steps)
     others = [each.name for each in world.instances if each.control.mode and each is not instance]
@@ -110,7 +113,8 @@ def list_unconverged(world):
             found.append(f"{instance.name} has {instance.weights_name} instead of {wanted}")
         for router in routers:
             record = router.cluster.registry.records.get(instance.url)
-            if record is None or record.is_paused or not record.is_ready:
+            is_unused = record is None or record.is_paused or not record.is_ready
+            if is_unused and not world.plan.training.is_nan(instance.settings.weights):
                 found.append(f"router {world.routers.index(router)} does not use {instance.name}")
     return found
 
@@ -143,6 +147,8 @@ def _is_calm(world):
     """Return whether nothing disturbs the updates."""
     plan = world.plan
     training = plan.training
-    has_trouble = training.failures or any(each.is_unusable or each.patience is not None for each in training.steps)
+    has_bad_weights = any(each.is_unusable or each.is_partial or each.is_nan for each in training.steps)
+    has_overlaps = any(each.echoes or each.patience is not None for each in training.steps)
+    has_trouble = training.failures or has_bad_weights or has_overlaps
     has_late_start = any(start for start, _ in plan.slots.values()) or any(plan.routers)
     return not (has_trouble or has_late_start or plan.events or plan.router_stops) and _shares_state(world)

@@ -24,6 +24,10 @@ class TrainingStep:
         patience: After this time it goes on to the next step, although its call has not returned.
         mode: That of the engines' pause, or "sleep".
         naming: It names the wanted version "before" or "after" the update, "like" an instance, or "never".
+        is_local: Its checkpoint is a directory that the instances can examine.
+        is_partial: Its weights lack a layer, which the engines accept.
+        is_nan: Its weights load, and yield NaN.
+        echoes: After each of these times, another caller makes the same call, whether or not the first has returned.
     """
 
     version: str
@@ -36,6 +40,10 @@ class TrainingStep:
     patience: float | None
     mode: str
     naming: str
+    is_local: bool = False
+    is_partial: bool = False
+    is_nan: bool = False
+    echoes: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -44,7 +52,8 @@ class Training:
 
     Attributes:
         calls_engines: It updates the instances itself. Otherwise it has the routers do so.
-        failures: The outcomes that a load can have besides success, "refused" and "broken", until the last step has ended.
+        failures: The outcomes that a load can have besides success, until the last step has ended. It is "refused", leaves its
+            engine "broken", fails on one "rank" that is not the first, or is so "slow" that it outlasts every timeout.
         rejects_in_pause: vLLM refuses new requests during some pauses, as it does from 0.36 on.
     """
 
@@ -53,6 +62,12 @@ class Training:
     load_seconds: float
     failures: tuple[str, ...]
     rejects_in_pause: bool
+
+    def is_partial(self, weights):
+        return any(each.is_partial and each.version == weights for each in self.steps)
+
+    def is_nan(self, weights):
+        return any(each.is_nan and each.version == weights for each in self.steps)
 
 
 def add_trainer(plan, share):
@@ -70,9 +85,32 @@ def add_trainer(plan, share):
         late = "b9" if plan.has_pool else rng.choice(("p9", "d9"))
         plan = replace(plan, slots=slots | {late: (rng.uniform(3, seconds + 3), Settings())})
     if is_calm:
-        return replace(plan, router_stops=(), directory_losses=())
-    events = [_draw_event(plan, seconds, rng) for _ in range(rng.choice((0, 1, 2, 2, 3, 4)))]
-    return replace(plan, events=tuple(events))
+        plan = replace(plan, router_stops=(), directory_losses=())
+    else:
+        events = [_draw_event(plan, seconds, rng) for _ in range(rng.choice((0, 1, 2, 2, 3, 4)))]
+        plan = replace(plan, events=tuple(events))
+    return plan if training.calls_engines else _add_mishaps(plan, seconds)
+
+
+def _add_mishaps(plan, seconds):
+    """Give most trainers that call the routers some bad weights, repeated calls, bad loads, or a time without instances."""
+    rng = Random(f"mishaps 165 {plan.seed}")  # With this number, the seeds that the tests pin have none.
+    if rng.random() < 0.3:
+        return plan
+    training = plan.training
+    steps = []
+    for step in training.steps:
+        can_be_bad = step.source != "clear" and not step.is_unusable
+        flaw = rng.choice(("", "", "partial", "nan")) if can_be_bad else ""
+        is_nan = flaw == "nan" and step is not training.steps[-1]
+        echoes = [rng.uniform(0, 2 * training.load_seconds + 1) for _ in range(rng.choice((0, 0, 0, 1, 2)))]
+        steps.append(replace(step, is_local=rng.random() < 0.6, is_partial=flaw == "partial", is_nan=is_nan, echoes=(*echoes,)))
+    failures = (*training.failures, *rng.choice(((), (), ("slow",), ("rank",))))
+    events = plan.events
+    if rng.random() < 0.25:
+        slot = next(iter(plan.slots))
+        events += (Event(rng.uniform(seconds / 2, seconds + 5), "scale_to_zero", slot, rng.choice((3, 8, 20)), Settings()),)
+    return replace(plan, training=replace(training, steps=tuple(steps), failures=failures), events=events)
 
 
 def _simplify(settings):

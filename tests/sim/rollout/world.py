@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 
 from tests.sim.loop import SimLoop
-from tests.sim.rollout import checks, fatal, training_checks
+from tests.sim.rollout import checks, fatal, sources, training_checks
 from tests.sim.rollout.clients import run_client
 from tests.sim.rollout.corruption import Corruption
 from tests.sim.rollout.directory import Server
@@ -50,6 +50,7 @@ class World:
         self.by_url = {}
         self.routers = []
         self.directory = Server(self)
+        self.state_files = sources.StateFiles()
         self.histories = {each.name: History(each) for each in plan.requests}
         self.operators = Operators(self)
         self.corruption = Corruption(self)
@@ -66,7 +67,8 @@ class World:
         logger.setLevel(logging.WARNING if self._is_traced else logging.ERROR)
         logger.handlers = [LogReader(self)]
         try:
-            self.loop.run_until_complete(self._run())
+            with sources.serving_files(self.plan.training):
+                self.loop.run_until_complete(self._run())
         except Exception:  # noqa: BLE001 - reported with its seed
             self.report(f"internal error: {traceback.format_exc()}")
         for error in self.loop.errors + self.loop.unheard():
