@@ -91,7 +91,8 @@ class WeightUpdates:
             await asyncio.sleep(SPREAD_SECONDS)
         if operation.error:
             hint = "Remove the cause, and repeat the call."
-            raise PeerUnavailableError(operation.error, why=operation.results[0].error, hint=hint)
+            why = operation.results[0].error if operation.results else ""
+            raise PeerUnavailableError(operation.error, why=why, hint=hint)
 
 
 def _validate(request: pb.UpdateWeightsRequest) -> None:
@@ -202,9 +203,11 @@ def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation:
             operation.notes.append(f"{label} gets no requests: {cause}")
     if order.version and not (order.is_replayable or _can_serve(backend, order.version, monitors)):
         operation.notes.append(f"All requests for {order.model} wait for that version. `kvferry weights --clear` ends that.")
+    num_updated = sum(each.weight_name == order.version for each in monitors)
     if operation.results:
         operation.error = f"the update has failed on {', '.join(each.instance for each in operation.results[:_MAX_NAMED])}"
-    num_updated = sum(each.weight_name == order.version for each in monitors)
+    elif order.is_replayable and not num_updated:  # The instances have left, or another call has put the previous version back.
+        operation.error = f"no instance has loaded {order.version}"
     operation.summary = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
     if not order.version:
         operation.summary = f"any weights may serve {order.model}"
