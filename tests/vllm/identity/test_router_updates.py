@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import shutil
 
 import httpx
 import pytest
@@ -133,6 +134,13 @@ def test_handle_updates_an_mtp_drafter_if_it_has_its_tensors(mtp_fleet, tmp_path
         mtp_fleet.update("without", handle=trainer.publish_weights("without", target))
         assert float(read_drafter()) == expected
     assert roll_out(mtp_fleet.router, draw_prompt(0)).tokens == with_drafter.tokens
+
+
+def test_directory_that_is_overwritten_for_each_version_is_read_again(fleet, tmp_path):
+    for version in ("written", "overwritten"):
+        shutil.copytree(fleet.checkpoints.create(version), tmp_path / "latest", dirs_exist_ok=True)
+        fleet.update(version, checkpoint=str(tmp_path / "latest"))
+        fleet.check_serves(version)
 
 
 def test_rollback_after_nan_weights_returns_the_instance_to_service(fleet):
