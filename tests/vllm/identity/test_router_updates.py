@@ -110,7 +110,7 @@ def test_checkpoint_on_the_hub_is_checked_after_it_has_loaded(development_fleet,
 async def mtp_fleet(tmp_path):
     flags = (
         '--speculative-config={"method":"mtp","num_speculative_tokens":1}',
-        "--worker-extension-cls=tests.vllm.support.plugins.trainer_extension.TrainerExtension",
+        "--worker-extension-cls=tests.vllm.support.plugins.draft_extension.DraftExtension",
     )
     async with start_fleet(tmp_path, *flags, model=tiny_mimo(tmp_path / "original")) as started:
         yield started
@@ -119,7 +119,7 @@ async def mtp_fleet(tmp_path):
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 reloads no drafter")
 def test_handle_updates_an_mtp_drafter_if_it_has_its_tensors(mtp_fleet, tmp_path):
     def read_drafter():
-        call = {"method": "sum_draft_parameter", "args": [name]}
+        call = {"method": "sum_draft_parameter", "args": ["input_proj.weight"]}
         return httpx.post(f"{mtp_fleet.engine}/collective_rpc", json=call, timeout=60, trust_env=False).json()["results"][0]
 
     name = "model.mtp_layers.0.input_proj.weight"

@@ -9,9 +9,7 @@ import torch
 def extend_operators():
     operators = torch.ops._C
     if not isinstance(operators.mamba_chunk_scan_fwd_cpu, partial):
-        scan = operators.mamba_chunk_scan_fwd_cpu
-        operators.mamba_chunk_scan_fwd_cpu = partial(_scan_chunks, scan)
-        operators.mamba_chunk_scan_fwd_cpu.default = scan.default  # Importing torch's compiler looks up every operator.
+        operators.mamba_chunk_scan_fwd_cpu = partial(_scan_chunks, operators.mamba_chunk_scan_fwd_cpu)
 
 
 def _scan_chunks(scan, out, states, x, dt, a, b, c, d, z, bounds, chunk_states=None, chunk_bounds=None):

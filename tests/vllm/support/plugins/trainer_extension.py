@@ -36,6 +36,3 @@ class TrainerExtension:
     def overwrite_parameter(self, file, name):
         """Write to a parameter without going through any of vLLM's loaders."""
         self.get_model().get_parameter(name).data.copy_(load_file(file)[name])
-
-    def sum_draft_parameter(self, name):
-        return str(float(self.get_draft_model().get_parameter(name).sum()))
