@@ -21,7 +21,9 @@ FOREIGN = {
     "kvferry": "_client abandon abort block_tokens blocks close digest done finish first_head future id is_arrival is_done "
     "interrupt is_draft is_replicated job layer load_events metadata needs_recompute note_kv note_report num_tokens "
     "obstacle open_weights order origin poll pool read reading set_exception states tensors tp_sizes discard_pages wait "
-    "start_due",
+    "start_due is_whole_target",
+    # Each model has its own class, and SGLang's loader calls this method of it.
+    "the model": "load_weights",
 }
 # The features whose names the files with each prefix may use. The other files belong to the core.
 OWNERS = {
@@ -33,6 +35,7 @@ OWNERS = {
     ("compat/moves", "handoff/moves", "resume/offers"): ["failover", "moves_with_kv"],
     ("compat/nans", "compat/plain_buffers"): ["nan_recovery"],
     ("compat/pause",): ["pauses"],
+    ("compat/target_updates",): ["wanted_weights"],
     ("compat/prefetch_queue",): ["prefetch_queue"],
     ("compat/rendering",): ["rendering"],
     ("compat/reports", "compat/resume", "resume/"): ["failover"],

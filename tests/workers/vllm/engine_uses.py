@@ -16,6 +16,7 @@ _OWNERS = {
     "first_token/ compat/first_token": "first_token nan_recovery",
     "resume/ compat/sampling compat/scheduling compat/resume": _FAILOVER,
     "identity/watcher identity/weight_fetcher identity/updates identity/inputs compat/model_share": "weight_updates",
+    "compat/draft_reload": "weight_updates",
     "compat/weight_status": "api_server weight_status",
     "compat/batch_size": "api_server batch_size",
     "metrics/reporting metrics/step_work": "api_server step_times",

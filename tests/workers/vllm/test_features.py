@@ -27,7 +27,7 @@ FOREIGN = {
     "Python": "not_empty queue start stop wait_for",
     "kvferry": "answers attempt before_current before_previous block_tokens cached_blocks chunk device_path gpudirect held "
     "is_first is_ring is_state is_transferred model_changes num_outputs reshard sample staging_bytes tokens uncomputed window "
-    "aggregate erased_at is_cached is_cut versions",
+    "aggregate draft erased_at is_cached is_cut versions",
 }
 
 

@@ -140,9 +140,9 @@ def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callab
     A session spans all updates from SGLang's ``begin_weight_update`` to its ``end_weight_update``. It causes one call of
     ``on_begin`` and one of ``on_session_end``.
     """
+    begin_single_call = partial(on_begin, opens_session=False)
     callbacks: dict[str, Callable[[], None]] = {
-        "update_weights_from_disk": partial(on_begin, opens_session=False),
-        "update_weights_from_ipc": partial(on_begin, opens_session=False),
+        "update_weights_from_ipc": begin_single_call,
         "begin_weight_update": partial(on_begin, opens_session=True),
         "end_weight_update": on_session_end,
     }
@@ -153,6 +153,7 @@ def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callab
 
     for name, callback in callbacks.items():
         intercept(WeightUpdater, name, partial(precede, callback))
+    subscribe(WeightUpdater, "update_weights_from_disk", Subscriber.CORE, partial(precede, begin_single_call))
 
 
 @cache

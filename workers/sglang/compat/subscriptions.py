@@ -28,6 +28,7 @@ class Subscriber(Enum):
     WITHDRAWAL = auto()
     HIT_COUNTS = auto()
     NANS = auto()
+    WANTED_WEIGHTS = auto()
 
 
 ORDER = {
@@ -68,6 +69,8 @@ ORDER = {
     "process_batch_result": (Subscriber.NANS, Subscriber.AUDITS),
     "forward": (Subscriber.NANS, Subscriber.WITHDRAWAL),
     "_init_kv_manager": (Subscriber.AUDITS, Subscriber.CORE),
+    # The scheduler's manager and each runner's updater have this method. The core must see how every call ends.
+    "update_weights_from_disk": (Subscriber.CORE, Subscriber.WANTED_WEIGHTS),
     # This is the constructor of the TokenizerManager.
     "__init__": (Subscriber.CORE,),
 }

@@ -14,6 +14,7 @@ from kvferry.common.protocol.wanted_weights import WHOLE_FIELD
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.loaded_files import find_directory
 from kvferry.workers.sglang.compat.runtime import find_separate_drafter, get_model
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.tensor_fit import ModelTensors, is_examined, read_model, stream_fitting
 
 _KEPT = True, "The draft model has its own checkpoint, and keeps its weights."
@@ -23,10 +24,11 @@ _KEPT = True, "The draft model has its own checkpoint, and keeps its weights."
 def install() -> None:
     """Call this while the scheduler starts. An update later changes the model's path."""
     if drafter := find_separate_drafter():
-        intercept(WeightUpdater, "update_weights_from_disk", partial(_load_checkpoint, drafter))
+        subscribe(WeightUpdater, "update_weights_from_disk", Subscriber.WANTED_WEIGHTS, partial(_load_checkpoint, drafter))
         intercept(WeightUpdater, "load_weights_from_distributed", partial(_load_tensors, drafter))
     model = read_model(find_directory(get_model().model_path, get_model().revision))
-    intercept(SchedulerWeightUpdaterManager, "update_weights_from_disk", partial(_update_from_disk, model))
+    check = partial(_update_from_disk, model)
+    subscribe(SchedulerWeightUpdaterManager, "update_weights_from_disk", Subscriber.WANTED_WEIGHTS, check)
 
 
 def _is_drafter(updater: Any, path: str) -> bool:

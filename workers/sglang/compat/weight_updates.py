@@ -12,6 +12,7 @@ from sglang.srt.distributed.communication_op import control_request_all_gather_o
 from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
 ReadChecksum = Callable[[], int | None]
 
@@ -56,7 +57,7 @@ def observe_update_calls(observer: UpdateObserver) -> None:
     intercept(SchedulerWeightUpdaterManager, "begin_weight_update", call)
     intercept(SchedulerWeightUpdaterManager, "end_weight_update", call)
     intercept(SchedulerWeightUpdaterManager, "plugin_weight_update", call)
-    intercept(SchedulerWeightUpdaterManager, "update_weights_from_disk", call)
+    subscribe(SchedulerWeightUpdaterManager, "update_weights_from_disk", Subscriber.CORE, call)
     intercept(SchedulerWeightUpdaterManager, "update_weights_from_distributed", call)
     intercept(SchedulerWeightUpdaterManager, "update_weights_from_ipc", call)
     intercept(SchedulerWeightUpdaterManager, "update_weights_from_tensor", call)
