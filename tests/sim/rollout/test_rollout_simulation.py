@@ -102,6 +102,7 @@ def test_rollout_invariants_hold_on_plain_servers():
         pytest.param(91, id="a resume waits behind a replaced update's load, which breaks the engine"),
         pytest.param(252, id="all instances leave before one has tried the unusable weights"),
         pytest.param(1134, id="a failed call puts the previous version back while its repetition ends"),
+        pytest.param(3460, id="an instance sleeps between its load and its resume, early in a roll"),
         pytest.param(2000383, id="a drained instance returns with the original weights"),
         pytest.param(4001819, id="vLLM begins to load weights before the router has judged the abort of its pause"),
         pytest.param(7000376, id="a hung engine runs a pause after its router has died"),

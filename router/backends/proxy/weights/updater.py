@@ -183,6 +183,9 @@ class WeightUpdater:
                 await self._resume_updated(self._require_lease(order), monitors)
             else:
                 monitors = self._list_responding(order.model)
+                updated = [each for each in monitors if each.weight_name == order.version]
+                order = self._require_lease(order)
+                await self._resume_updated(order, [each for each in updated if each.client.tag in order.held])
             order = self._require_lease(order)
             standings = [self._describe(order, each) for each in monitors]
             wanted = choose_batch(order, standings)
