@@ -63,6 +63,8 @@ def check_optional_move(world, connection):
     holders = [each.instance for each in history.attempts if each.opened_at >= owners[-1].opened_at]
     if any(each.is_leaving or not each.name.endswith("-0") for each in holders):
         return
+    if world.corruption.withdrawn_for_weights.intersection(holders):
+        return
     attempt.is_optional = True
     previous = history.attempts[-1]
     move = f"{history.name} moves from {source.name} to {attempt.instance.name} by choice"
@@ -97,7 +99,7 @@ def check_outcomes(world, router):
     histories = [each for each in world.histories.values() if each.router is router]
     attempts = [attempt for each in histories for attempt in each.attempts]
     takeovers = [owner for each in histories for owner in each.list_owners() if owner.is_resumed]
-    has_departures = any(each.is_leaving for each in world.instances)
+    has_departures = any(each.is_leaving for each in world.instances) or bool(world.corruption.withdrawn_for_weights)
     num_aborted = sum(each.was_aborted for each in histories)
     num_restarted = sum(attempt.has_failed for each in histories if not each.request.streams for attempt in each.attempts)
     num_unread = sum(each.has_left and _may_get_error_late(each) for each in histories)

@@ -32,6 +32,7 @@ class Corruption:
 
     Attributes:
         corrupt_salts: Those under which the store has corrupt KV.
+        withdrawn_for_weights: The instances that a router has withdrawn while they had a trainer's NaN weights.
     """
 
     def __init__(self, world):
@@ -50,6 +51,7 @@ class Corruption:
         self.engines = {}
         self.culprit = None
         self.corrupt_salts = set()
+        self.withdrawn_for_weights = set()
         self._has_store = rng.random() < 0.7
         self._first_nan_at = math.inf
         self._finished_at = math.inf
@@ -126,6 +128,7 @@ class Corruption:
         was_lost = withdrawal.is_lifted and any(each.troubled_at > 0 or each.is_dead for each in blamed)
         has_had_nans = any(self.engines[each].has_had_nan_weights for each in blamed)
         world.totals["withdrawals for NaN weights"] += has_had_nans
+        self.withdrawn_for_weights.update(blamed if has_had_nans else ())
         if self.culprit not in blamed and not has_had_nans and not (was_lost and self.kind != "nothing"):
             world.report(f"healthy instance withdrawn: {withdrawal.label}")
         self._disturb_all()
