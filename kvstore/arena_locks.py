@@ -22,8 +22,6 @@ import secrets
 import struct
 from contextlib import suppress
 
-__all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "take_over", "unlock"]
-
 FIRST_UNCLAIMED = 1 << 48
 _PROCESS_NUMBERS = range(1 << 46, 1 << 47)
 # An engine process marks the pool's shared memory (arena) as in use with a one-byte file lock, whose offset must be unique to

@@ -30,20 +30,6 @@ import msgspec
 
 from kvferry.layout import Layout
 
-__all__ = [
-    "ACCEPTED",
-    "MAX_DESCRIPTION_BYTES",
-    "MAX_FDS",
-    "MAX_RESPONSE_BYTES",
-    "RELEASED",
-    "REQUEST",
-    "SOCKET_NAME",
-    "Description",
-    "Loan",
-    "export_to_sidecar",
-    "read_description",
-]
-
 SOCKET_NAME = "device.sock"
 REQUEST = struct.Struct("<QQI")
 """The message with which a worker lets the sidecar send from one dma-buf.

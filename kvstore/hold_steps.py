@@ -15,8 +15,6 @@ from enum import IntEnum, auto
 from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.types import OwnerId
 
-__all__ = ["TRANSITIONS", "HoldEvent", "HoldState", "follow"]
-
 
 # States and events are IntEnums because the pool hashes them on every call. IntEnum hashes in C, whereas Enum runs Python code.
 class HoldState(IntEnum):

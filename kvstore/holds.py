@@ -12,8 +12,6 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.hold_steps import HoldState
 from kvferry.types import BlockId, BlockState, OwnerId, Pin
 
-__all__ = ["Block", "Hold", "check_invariant"]
-
 
 @dataclass(slots=True, eq=False)
 class Block:

@@ -14,8 +14,6 @@ from pathlib import Path
 
 from kvferry.kvstore.growth import Limit
 
-__all__ = ["Available", "HugePages", "available_memory", "free_huge_pages"]
-
 _CAP_IPC_LOCK = 14
 _MIN_SLACK_BYTES = 64 << 20
 

@@ -15,8 +15,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["NumaNode", "choose_nodes", "list_nodes", "prefer_node", "reset_memory_policy"]
-
 log = logging.getLogger(__name__)
 
 _MPOL_DEFAULT = 0

@@ -17,8 +17,6 @@ import numpy.typing as npt
 
 from kvferry.kvstore.numa import NodeParts, NumaNode, prefer_node
 
-__all__ = ["fill_in_parallel", "prefault"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

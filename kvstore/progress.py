@@ -14,8 +14,6 @@ from pathlib import Path
 
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 
-__all__ = ["PROGRESS_FILE", "Progress", "extend_wait"]
-
 log = logging.getLogger(__name__)
 
 PROGRESS_FILE = "progress"

@@ -6,8 +6,6 @@ import os
 import stat
 from pathlib import Path
 
-__all__ = ["allow_sidecar", "explain_denied", "resolve_socket_dir"]
-
 _PRIVATE_NAME = "sidecar"
 
 

@@ -23,18 +23,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.layout import CROSS_LAYER, Layout
 from kvferry.types import BlockId
 
-__all__ = [
-    "HEADER_BYTES",
-    "HEAD_MAGIC",
-    "MARKER_BYTES",
-    "NONCE_BYTES",
-    "Header",
-    "get_marker",
-    "is_head",
-    "mark_head",
-    "read_header",
-]
-
 VALUES_MODEL = "kvferry values/"
 HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16

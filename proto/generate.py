@@ -16,8 +16,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-__all__ = ["main"]
-
 FOLDER = Path(__file__).resolve().parent
 PACKAGE_PATH = Path("kvferry/proto")
 GENERATED = re.compile(r".*_pb2(_grpc)?\.pyi?")

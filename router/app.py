@@ -25,12 +25,13 @@ from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
-from kvferry.router.api.auth import Authenticator, KeyRole, StateKeys, get_engine_headers, get_principal, has_role
+from kvferry.router.api.auth import Authenticator, StateKeys, get_engine_headers, get_principal, has_role
 from kvferry.router.api.connections import ClientSite, announce_close
 from kvferry.router.api.cors import Cors
 from kvferry.router.api.encodings import check_encoding
 from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
+from kvferry.router.api.keys import KeyRole
 from kvferry.router.api.request_ids import echo_request_id
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
@@ -40,8 +41,6 @@ from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
 from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.shared.saved import SavedTopics
-
-__all__ = ["Router"]
 
 log = logging.getLogger(__name__)
 

@@ -42,8 +42,9 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.loading import MAX_LOADING_SECONDS, Loading
+from kvferry.router.fleet.records import PairState, Record
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
-from kvferry.router.fleet.registry import PairState, Record, Registry
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.fleet.suspensions import Suspensions
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.backend import Backend
@@ -60,8 +61,6 @@ from kvferry.router.shared.erased import ErasedTenants
 from kvferry.router.shared.state import SharedState
 from kvferry.router.shared.stores import open_store
 from kvferry.router.shared.streams import open_stream
-
-__all__ = ["Cluster"]
 
 log = logging.getLogger(__name__)
 

@@ -45,8 +45,6 @@ from kvferry.router.shared.saved import SavedTopics
 from kvferry.security.state import StateDirectory
 from kvferry.types import NodeAddress
 
-__all__ = ["DirectoryService", "Router", "run"]
-
 log = logging.getLogger(__name__)
 
 _STOP_SECONDS = 1

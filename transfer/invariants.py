@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["hold_true"]
-
 
 def hold_true(condition: bool, what: str) -> None:
     """Raise AssertionError if ``condition`` is false. ``what`` states the invariant."""

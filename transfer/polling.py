@@ -13,9 +13,6 @@ from collections.abc import Callable
 from kvferry.common.supervisor import essential, report_failure, restarting
 from kvferry.transfer import native
 
-__all__ = ["start_polling"]
-
-
 # Python runs under one GIL, so further threads help only with the native part, such as posting RDMA writes.
 _MAX_THREADS = 4 if len(os.sched_getaffinity(0)) >= 16 else 2
 _RETRY_SECONDS = 0.1

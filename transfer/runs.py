@@ -26,8 +26,6 @@ from kvferry.errors import ProtocolError
 from kvferry.layout import Axis, Layout
 from kvferry.types import BlockId
 
-__all__ = ["Blocks", "Offsets", "Part", "Planes", "Pools", "Runs", "Walk", "joined_runs"]
-
 Offsets = npt.NDArray[np.int64]
 Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 

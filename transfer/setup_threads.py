@@ -19,8 +19,6 @@ from typing import Any, ParamSpec, TypeVar
 
 from kvferry.common.supervisor import essential
 
-__all__ = ["INBOUND", "OUTBOUND", "PeerExecutor"]
-
 log = logging.getLogger(__name__)
 
 P = ParamSpec("P")

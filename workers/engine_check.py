@@ -17,8 +17,6 @@ from kvferry.common.options import untested_engine_allowed
 from kvferry.errors import ConfigError
 from kvferry.workers.signatures import pass_on_new_arguments
 
-__all__ = ["Need", "check_engine", "find_missing", "intercept"]
-
 log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"(?P<module>[\w.]+)(?::(?P<path>[\w.]+)(?:\((?P<parameters>[\w, ]+)\))?)?")

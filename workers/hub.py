@@ -12,8 +12,6 @@ from pathlib import Path
 from kvferry.common.hub_timeout import limit_hub_timeout
 from kvferry.errors import ModelFilesError
 
-__all__ = ["WEIGHTS", "cached", "download", "is_name", "name_of", "repository_of"]
-
 WEIGHTS = ("config.json", "*.safetensors", "*.safetensors.index.json")
 """Patterns for the configuration and weight files, which any engine that runs a model has downloaded."""
 

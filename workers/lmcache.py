@@ -19,8 +19,6 @@ from kvferry.errors import ConfigError, KvferryError
 from kvferry.workers.client import Client
 from kvferry.workers.store_adapters import ProblemLog, find_socket_dir, wait_for_store
 
-__all__ = ["KvferryAdapter"]
-
 log = logging.getLogger(__name__)
 
 _NUM_READERS = 4

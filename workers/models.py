@@ -23,8 +23,6 @@ from kvferry.workers.file_digests import hash_files
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["fingerprint", "hash_checkpoint", "read_json", "resolve_model", "rope_of", "weight_files"]
-
 _DIRECTORY_HINT = "Pass a Hugging Face model directory or a Hub name (OWNER/NAME)."
 _COPY_HINT = "Copy or download the complete model directory again."
 

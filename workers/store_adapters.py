@@ -9,8 +9,6 @@ from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import DeadlineExceededError, PeerUnavailableError
 from kvferry.workers.client import Client
 
-__all__ = ["ProblemLog", "find_socket_dir", "wait_for_store"]
-
 _ATTACH_SECONDS = 120.0
 
 

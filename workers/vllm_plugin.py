@@ -17,8 +17,6 @@ from typing import Any
 
 from kvferry.common.interpreter import IS_CLIENT_ONLY
 
-__all__ = ["register"]
-
 
 def register() -> None:
     """Let ``--kv-transfer-config`` name KvferryConnector without a module path. vLLM imports the class only if it is used."""

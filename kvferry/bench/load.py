@@ -12,8 +12,6 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError
 
-__all__ = ["Response", "send_request"]
-
 _MAX_QUOTED = 500
 
 

@@ -7,8 +7,6 @@ from collections.abc import Sized
 from kvferry.errors import ConfigError
 from kvferry.kvstore.machine_memory import available_memory
 
-__all__ = ["require_at_least", "require_values"]
-
 
 def require_at_least(minimum: int, **options: int) -> None:
     """Raise ConfigError if an option is below ``minimum``."""

@@ -33,8 +33,6 @@ from kvferry.config.verify import VerifyConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
 
-__all__ = ["main"]
-
 C = TypeVar("C")
 
 

@@ -54,8 +54,6 @@ from kvferry.security.local_routers import LocalRouter, choose_router, list_rout
 from kvferry.security.state import ADMIN_KEY_FILE, StateDirectory
 from kvferry.security.tokens import read_token
 
-__all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
-
 M = TypeVar("M", bound=Message)
 
 _ROUTER_HINT = "Check the scheme, host and port of --router, with HTTPS also --http-ca-file, and that the router responds."

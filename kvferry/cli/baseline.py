@@ -17,8 +17,6 @@ from kvferry.common.installation import build_module_command
 from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import InternalError
 
-__all__ = ["Prompt", "generate"]
-
 
 @dataclass(frozen=True, slots=True)
 class Prompt:

@@ -22,8 +22,6 @@ from kvferry.common.values import parse_choice
 from kvferry.config import Common
 from kvferry.errors import ConfigError
 
-__all__ = ["run"]
-
 
 @dataclass(frozen=True, slots=True)
 class Benchmark:

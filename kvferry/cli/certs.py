@@ -12,8 +12,6 @@ from kvferry.security import PeerRole
 from kvferry.security.authority import Authority, read_hosts
 from kvferry.security.credentials import CERT_FILE, KEY_FILE
 
-__all__ = ["run"]
-
 _USERS = {
     PeerRole.ROUTER: "kvferry router",
     PeerRole.SIDECAR: "kvferry daemon and kvferry worker",

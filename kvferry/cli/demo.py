@@ -26,8 +26,6 @@ from kvferry.launch.cluster import processes
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.status import EXIT_FAILED
 
-__all__ = ["run"]
-
 _CHAT = [{"role": "user", "content": "Explain in two sentences why the sky is blue."}]
 # About 1,000 tokens of SmolLM2: some 40 MB of KV in fp32, and a few seconds of prefill on one core.
 _LONG_PROMPT = (

@@ -20,8 +20,6 @@ from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 from kvferry.types import RequestId, Role
 
-__all__ = ["VllmDemo"]
-
 _CALL_SECONDS = 10.0
 _POLL_SECONDS = 0.25
 

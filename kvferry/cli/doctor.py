@@ -22,8 +22,6 @@ from kvferry.security.members import is_remote
 from kvferry.transfer.verbs.adapters import find_expected_ports
 from kvferry.types import Path
 
-__all__ = ["examine", "run"]
-
 _STYLES = {CheckState.OK: "green", CheckState.SLOW: "yellow", CheckState.MISSING: "red", CheckState.UNKNOWN: "dim"}
 
 

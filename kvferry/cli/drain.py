@@ -16,8 +16,6 @@ from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 
 def run(config: DrainConfig) -> int:
     """Drain the nodes and return 0 if all of them finished, otherwise 1. Raises ConfigError for an unknown node."""

@@ -28,8 +28,6 @@ from kvferry.router.admin.control.links import probe_links
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.tracker import LinkTracker
 
-__all__ = ["print_matrix", "run"]
-
 _MAX_CLOSED_INCIDENTS = 5
 _MIN_COLUMN_WIDTH = 12
 _STYLES = {"degraded": "bold red", "suspect": "yellow", "busy": "cyan"}

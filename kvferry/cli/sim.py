@@ -14,8 +14,6 @@ from kvferry.config import Common
 from kvferry.errors import ConfigError
 from kvferry.sim.config import CompareConfig, PlanConfig
 
-__all__ = ["ACTIONS", "run"]
-
 
 class _Action(NamedTuple):
     config: type[Common]

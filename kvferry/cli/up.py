@@ -25,8 +25,6 @@ from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.sglang_cluster import build_sglang_processes
 from kvferry.launch.vllm_cluster import vllm_processes
 
-__all__ = ["run"]
-
 # On a few CPU cores, one step with a full batch can outlast the router's default, and would be taken for a hang.
 _CPU_STALL_SECONDS = 120
 

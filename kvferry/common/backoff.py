@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["compute_delay", "double_delay"]
-
 # Caps the exponent, which would overflow a float after about a thousand failures. Every delay reaches its limit before this.
 _MAX_DOUBLINGS = 64
 

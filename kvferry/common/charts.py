@@ -13,8 +13,6 @@ from kvferry.errors import ConfigError
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["check_plot_file", "write_figure"]
-
 # Text stays text in an SVG, which keeps the file small, and element IDs are reproducible.
 _STYLE = {"svg.fonttype": "none", "svg.hashsalt": "kvferry", "font.size": 9}
 

@@ -9,8 +9,6 @@ from pathlib import Path
 
 from kvferry.errors import PeerUnavailableError, Stage, Where
 
-__all__ = ["die_with_parent"]
-
 _PR_SET_PDEATHSIG = 1
 
 

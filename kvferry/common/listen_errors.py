@@ -7,8 +7,6 @@ import socket
 
 from kvferry.errors import ConfigError
 
-__all__ = ["explain_listen_failure"]
-
 
 def explain_listen_failure(address: str, flag: str, why: str) -> ConfigError:
     """Return the error for a failure to listen on ``address``, which ``flag`` has set, if any.

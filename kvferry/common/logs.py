@@ -16,8 +16,6 @@ from kvferry.common.redact import redact, redact_headers
 from kvferry.common.values import parse_choice
 from kvferry.errors import ConfigError
 
-__all__ = ["LEVELS", "LogFormat", "add_context", "parse_level", "set_up", "shown"]
-
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
 # These HTTP client libraries log every request, and their debug output includes headers and signed URLs.

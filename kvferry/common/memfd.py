@@ -10,8 +10,6 @@ import fcntl
 import os
 import threading
 
-__all__ = ["create_memfd", "is_shrink_sealed", "memory_fence", "seal_size"]
-
 # These constants come from linux/memfd.h and linux/fcntl.h.
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2

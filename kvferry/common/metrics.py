@@ -15,8 +15,6 @@ from kvferry.node import NodeStatus
 from kvferry.security import CredentialSource, get_credentials
 from kvferry.security.reloading import Reloading
 
-__all__ = ["SIDECAR_PREFIX", "SIDECAR_TABLE", "TABLE", "Kind", "Metric", "Metrics"]
-
 
 class Kind(Enum):
     COUNTER = "counter"

@@ -14,16 +14,6 @@ import socket
 
 from kvferry.errors import OverloadedError
 
-__all__ = [
-    "count_control_connections",
-    "count_usable",
-    "create_limit_error",
-    "explain_exhaustion",
-    "is_reserved",
-    "raise_limit",
-    "refuse",
-]
-
 log = logging.getLogger(__name__)
 
 _MIN_RESERVE = 64

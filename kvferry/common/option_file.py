@@ -14,8 +14,6 @@ from typing import Any
 from kvferry.common.text_files import parse_toml, read_file
 from kvferry.errors import ConfigError
 
-__all__ = ["COMMANDS", "read_option_file"]
-
 COMMANDS = (
     "bench",
     "blocks",

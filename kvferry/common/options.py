@@ -26,29 +26,8 @@ from typing import Any, Generic, NoReturn, TypeVar
 from kvferry.common import values
 from kvferry.common.option_file import read_option_file
 from kvferry.common.redact import redact
-from kvferry.common.values import file_path, format_size, name_list, parse_size, size_list
+from kvferry.common.values import file_path, format_size, parse_size, size_list
 from kvferry.errors import ConfigError
-
-__all__ = [
-    "ENV_PREFIX",
-    "PROCESS_VARIABLES",
-    "Option",
-    "description_of",
-    "environment_of_children",
-    "explain_sources",
-    "file_path",
-    "format_size",
-    "grouped_options",
-    "name_list",
-    "option",
-    "parse",
-    "parse_size",
-    "set_foreign_variables",
-    "size_list",
-    "some_of",
-    "to_arguments",
-    "untested_engine_allowed",
-]
 
 ENV_PREFIX = "KVFERRY_"
 

@@ -1,7 +1,5 @@
 """Makes text from users and peers safe to show in a terminal or a log."""
 
-__all__ = ["escape_unprintable"]
-
 
 def escape_unprintable(text: str) -> str:
     r"""Write control characters, line breaks and invisible characters as Python does, such as ``\x1b`` or ``\u202e``."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 
-__all__ = ["go_first"]
-
 _NICE = -10
 
 

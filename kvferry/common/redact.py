@@ -2,8 +2,6 @@
 
 import re
 
-__all__ = ["redact", "redact_headers"]
-
 _MASK = "***"
 # Matches a URL's user name and the colon before its password, but not the start of HOST:PORT.
 _USER = r"[^\s:/?\[]*:(?!(?:\d*|PORT)(?:[/?#,\s'\"\]);:]|\.?$|\.\s))"

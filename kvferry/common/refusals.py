@@ -9,8 +9,6 @@ from collections.abc import Callable
 from kvferry.errors import Reason
 from kvferry.node import Port, Refusal, RefusalCount
 
-__all__ = ["Refusals", "Refused"]
-
 Refused = Callable[[Reason | Refusal], None]
 """A callback that records why a message was rejected. It may be called from any thread."""
 

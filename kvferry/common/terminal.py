@@ -13,8 +13,6 @@ from rich.text import Text
 
 from kvferry.common.printable import escape_unprintable
 
-__all__ = ["create_console", "join_lines", "styled"]
-
 
 class _LiteralConsole(Console):
     def render_str(self, text: str, **options: Any) -> Text:

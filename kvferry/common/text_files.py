@@ -9,8 +9,6 @@ from typing import Any
 
 from kvferry.common.backports import tomllib
 
-__all__ = ["parse_secret", "parse_toml", "read_file"]
-
 _MAX_BYTES = 4 << 20
 
 

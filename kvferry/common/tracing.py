@@ -29,25 +29,6 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace.export import SpanExporter
     from opentelemetry.trace import Span, Tracer
 
-__all__ = [
-    "NO_SPAN",
-    "OpenSpan",
-    "annotate",
-    "continue_from",
-    "flush",
-    "get_headers",
-    "is_enabled",
-    "mark_failed",
-    "open_span",
-    "record_span",
-    "remember",
-    "resume",
-    "run_resumed",
-    "set_up",
-    "start_child",
-    "start_server",
-]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

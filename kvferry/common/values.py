@@ -18,33 +18,6 @@ from pathlib import Path
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-__all__ = [
-    "file_path",
-    "format_count",
-    "format_size",
-    "list_of",
-    "name_list",
-    "parse_address",
-    "parse_advertised",
-    "parse_bool",
-    "parse_choice",
-    "parse_count",
-    "parse_directory",
-    "parse_dtype",
-    "parse_duration",
-    "parse_enum",
-    "parse_host",
-    "parse_name",
-    "parse_number",
-    "parse_pair",
-    "parse_port",
-    "parse_rate",
-    "parse_size",
-    "parse_target",
-    "parse_url",
-    "size_list",
-]
-
 T = TypeVar("T")
 E = TypeVar("E", bound=Enum)
 

@@ -6,8 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
-__all__ = ["wait_for_event"]
-
 T = TypeVar("T")
 
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from fnmatch import fnmatchcase
 
-__all__ = ["DEFAULT_RDMA", "DeviceList", "GpuDevices", "Protection", "RdmaSettings"]
-
 # NCCL accepts further fields after the port, which describe its own topology.
 _ENTRY = re.compile(r"([\w.*?-]{1,64})(?:[:/](\d{0,3})(?::\d*){0,2})?", re.ASCII)
 _GPU_ENTRY = re.compile(r"(?:([\da-fA-F]{4,8}):)?([\da-fA-F]{2}:[\da-fA-F]{2}\.[0-7])=([\w.-]{1,64})(?:[:/](\d{1,3}))?", re.ASCII)

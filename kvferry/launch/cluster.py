@@ -31,18 +31,6 @@ from kvferry.launch.restart import GiveUp, RestartPolicy
 from kvferry.types import Role
 from kvferry.workers.session.guard import remove_dead_socket
 
-__all__ = [
-    "ROUTER_STOP_SECONDS",
-    "Cluster",
-    "ProcessSpec",
-    "configure_daemon",
-    "daemon_of",
-    "directory_of",
-    "free_port",
-    "processes",
-    "run_directory",
-]
-
 _GRACE_SECONDS = 5.0
 _SAVING_SECONDS = 10.0  # A sidecar that is saving its blocks shows progress twice in this time.
 # Linux limits a Unix socket path to 107 bytes.

@@ -20,8 +20,6 @@ from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec
 from kvferry.types import DevicePath
 
-__all__ = ["list_gpus", "place_on_gpus"]
-
 _DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 _SHARED_MEMORY_FRACTION = 0.8  # of a GPU, for all servers on it
 _CONNECTOR_FLAG = "--kv-transfer-config="

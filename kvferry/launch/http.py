@@ -14,8 +14,6 @@ from kvferry.common.redact import redact
 from kvferry.common.values import parse_url
 from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
 
-__all__ = ["ask_nodes", "get"]
-
 T = TypeVar("T")
 
 

@@ -11,8 +11,6 @@ import tempfile
 import time
 from pathlib import Path
 
-__all__ = ["end_group", "redirect_temp_files"]
-
 _TRACKER_SECONDS = 5.0
 _POLL_SECONDS = 0.01
 # vLLM names its sockets by a UUID, and Linux limits a Unix socket path to 107 bytes.

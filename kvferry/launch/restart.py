@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from kvferry.common.backoff import compute_delay
 from kvferry.launch.status import EXIT_USER
 
-__all__ = ["GiveUp", "RestartAfter", "RestartPolicy"]
-
 _INITIAL_DELAY_SECONDS = 0.5
 _MAX_DELAY_SECONDS = 10.0
 # A process that ran this long started successfully, so its exit is a new failure rather than a crash loop.

@@ -23,8 +23,6 @@ from kvferry.launch.http import get
 from kvferry.launch.status import EXIT_INTERRUPTED
 from kvferry.workers.models import resolve_model
 
-__all__ = ["RunningCluster", "format_url", "until_ready", "with_cluster"]
-
 _POLL_SECONDS = 0.25
 
 

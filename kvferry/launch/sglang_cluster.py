@@ -19,8 +19,6 @@ from kvferry.types import Role
 from kvferry.workers.hub import name_of
 from kvferry.workers.models import read_json
 
-__all__ = ["build_sglang_processes", "build_sglang_server", "require_sglang"]
-
 _PAGE_SIZE = 16
 _UNUSED_POOL_BYTES = 2 << 20  # A server of role both hands nothing off, so it stages nothing. This is one huge page.
 _STORE = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from kvferry.errors import KvferryError, MemoryUnavailableError, UserError
 
-__all__ = ["EXIT_CUT_OFF", "EXIT_FAILED", "EXIT_INTERRUPTED", "EXIT_USER", "exit_status"]
-
 EXIT_FAILED = 1
 EXIT_USER = 2
 """Invalid usage or configuration, as in argparse. Retrying helps only if the same configuration has worked before."""

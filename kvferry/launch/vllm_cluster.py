@@ -18,18 +18,6 @@ from kvferry.launch.cluster import ROUTER_STOP_SECONDS, ProcessSpec, configure_d
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = [
-    "HOST",
-    "Stores",
-    "configure_connector",
-    "configure_sidecars",
-    "list_parallel_flags",
-    "require_vllm",
-    "router_over",
-    "vllm_processes",
-    "vllm_server",
-]
-
 HOST = "127.0.0.1"
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-__all__ = ["EndpointEvent", "EventKind", "Status", "TrafficNumber", "Verb"]
-
 
 class Status(IntEnum):
     """The result of a batch of writes to a peer's memory, or the reason why the batch was rejected."""

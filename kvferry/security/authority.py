@@ -22,8 +22,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvferry.errors import ConfigError
 from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE, KeyPair
 
-__all__ = ["Authority", "read_hosts"]
-
 _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 CA_LIFETIME = timedelta(days=3650)

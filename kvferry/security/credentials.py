@@ -19,8 +19,6 @@ from kvferry.errors import ConfigError, KvferryError, PermissionDeniedError
 from kvferry.security.reloading import Reloading, TransientError
 from kvferry.security.roles import PeerRole, Principal
 
-__all__ = ["CA_FILE", "CERT_FILE", "KEY_FILE", "Bundle", "Credentials", "configure", "describe_tls_error", "get_credentials"]
-
 CA_FILE = "ca.crt"
 CERT_FILE = "tls.crt"
 KEY_FILE = "tls.key"

@@ -12,8 +12,6 @@ from typing import Generic, TypeVar
 
 from kvferry.errors import ConfigError
 
-__all__ = ["Reloading", "TransientError"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -14,8 +14,6 @@ from typing import Any
 from kvferry.common.backports import Self
 from kvferry.errors import PermissionDeniedError
 
-__all__ = ["PeerRole", "Principal"]
-
 
 class PeerRole(Enum):
     ROUTER = "router"

@@ -8,11 +8,10 @@ from typing import Any
 
 from simpy import Environment, Event
 
-from kvferry.router.admission.controller import Controller, Entry
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.queue import Entry
 from kvferry.router.admission.waiters import Waiters
 from kvferry.sim.model.alarm import Alarm
-
-__all__ = ["Gate"]
 
 
 class Gate:

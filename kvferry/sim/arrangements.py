@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvferry.sim.balancer import LEAST_REQUESTS
 from kvferry.sim.model.spec import ClusterSpec
-from kvferry.sim.router import Routing
+from kvferry.sim.routing import Routing
 
 CHUNK_SIZES = (256, 384, 512, 1024, 2048, 8192)
 # The placements that are tried without disaggregation, and whether the router gets --tpot-objective.

@@ -12,9 +12,7 @@ from dataclasses import dataclass
 
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
-from kvferry.sim.model.spec import EngineSpec
-
-__all__ = ["ConditionalDynamo", "ConditionalLlmD", "Dynamo", "LlmD", "Mooncake", "RoundRobin", "Sglang"]
+from kvferry.sim.model.timing import EngineSpec
 
 
 def _find_cheapest(records: Sequence[Record], cost: Callable[[Record], float]) -> Record:

@@ -22,8 +22,6 @@ from kvferry.sim.shapes.published import PRESET_NAMES
 from kvferry.sim.traces.timing import TICKS_PER_SECOND
 from kvferry.workers import hub
 
-__all__ = ["Admission", "CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
-
 SIZING_OPTIONS = ("rate", "prefill", "decode", "max_instances", "slow_nic", "placement", "plot")
 """The options of ``kvferry sim`` that do not apply with ``--gpus``."""
 

@@ -8,15 +8,14 @@ from dataclasses import dataclass, replace
 from kvferry.errors import ConfigError
 from kvferry.sim.config import OfflineOptions, SimOptions
 from kvferry.sim.estimate import count_store_tokens, estimate_engine
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.model.timing import EngineSpec
 from kvferry.sim.policies import resolve_policy
 from kvferry.sim.results import Objectives
-from kvferry.sim.router import Routing
+from kvferry.sim.routing import Routing
 from kvferry.sim.traces import load_timed_trace
 from kvferry.sim.traces.timing import Timing
 from kvferry.sim.workload import Chats, convert_trace, measure_rate
-
-__all__ = ["build_cluster", "build_objectives", "build_routing", "load_windows"]
 
 _MAX_REQUESTS = 1_000_000
 _MAX_INSTANCES = 4096

@@ -12,10 +12,8 @@ from kvferry.router.scheduling import plugins
 from kvferry.router.scheduling.policy import PlacementPolicy
 from kvferry.sim.balancer import LEAST_REQUESTS
 from kvferry.sim.baselines import ConditionalDynamo, ConditionalLlmD, Dynamo, LlmD, Mooncake, RoundRobin, Sglang
-from kvferry.sim.model.spec import EngineSpec
+from kvferry.sim.model.timing import EngineSpec
 from kvferry.sim.results import Objectives
-
-__all__ = ["AUTO_REMOTE", "BUILT_IN", "JOINT_REMOTE", "REIMPLEMENTED", "create_policy", "resolve_policy"]
 
 REIMPLEMENTED: dict[str, Callable[[EngineSpec], PlacementPolicy]] = {
     "sglang": lambda _: Sglang(),

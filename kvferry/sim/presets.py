@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__all__ = ["GPUS", "MODELS", "Gpu", "Model"]
-
 
 class Model(NamedTuple):
     """A transformer in 16-bit precision."""

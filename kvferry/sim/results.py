@@ -11,8 +11,6 @@ import numpy as np
 from kvferry.sim.model.engine import Gap
 from kvferry.sim.model.spec import Request
 
-__all__ = ["Objectives", "Outcome", "Summary", "summarize"]
-
 _WARMUP_FRACTION = 0.2
 
 

@@ -15,7 +15,9 @@ from typing import Any, cast
 
 from simpy import Environment, Event, Interrupt, Process
 
-from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.queue import Entry
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
@@ -42,8 +44,6 @@ from kvferry.sim.reports import Reporter
 from kvferry.sim.results import Outcome
 from kvferry.sim.routing import Routing
 from kvferry.types import Role
-
-__all__ = ["Routing", "Simulation"]
 
 _SCRAPE_SECONDS = 2.0
 _FLUSH_SECONDS = 0.25  # An engine ends its run of steps this long before a scrape, so that its report has them.

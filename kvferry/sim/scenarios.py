@@ -10,8 +10,6 @@ from kvferry.sim.config import Scenario
 from kvferry.sim.model.spec import ClusterSpec, RackLayout, Request
 from kvferry.sim.workload import find_prefill_capacity, set_rate
 
-__all__ = ["DESCRIPTIONS", "apply_scenario"]
-
 # Relative to the capacity of the prefill pool.
 _LOAD = 0.8
 _OVERLOAD = 1.1

@@ -7,8 +7,6 @@ from bisect import bisect_left
 from collections.abc import Callable
 from functools import cache
 
-__all__ = ["find_smallest"]
-
 _GROWTH = 1.5
 _MAX_TRADE = 2
 

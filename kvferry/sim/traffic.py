@@ -13,7 +13,8 @@ from kvferry.errors import ConfigError
 from kvferry.sim.config import PlanConfig
 from kvferry.sim.costs import Cost, estimate_cost
 from kvferry.sim.inputs import Workload, load_workload
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.model.timing import EngineSpec
 from kvferry.sim.workload import Chats, measure_rate, set_rate
 
 _NUM_SAMPLED = 2000

@@ -15,8 +15,6 @@ from kvferry.sim.model.cache import KvCache
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.traces import TraceRequest
 
-__all__ = ["TOKEN_CHARS", "Chats", "convert_trace", "find_prefill_capacity", "measure_rate", "render_prompt", "set_rate"]
-
 TOKEN_CHARS = 4
 
 _NUM_SYSTEM_PROMPTS = 8

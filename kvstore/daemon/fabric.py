@@ -22,8 +22,6 @@ from kvferry.transfer.fabric.tcp_info import TcpConnections
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.verbs.device import Port
 
-__all__ = ["FabricMonitor", "Sample", "Usage"]
-
 log = logging.getLogger(__name__)
 
 _INTERVAL_SECONDS = 2.0

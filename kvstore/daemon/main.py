@@ -29,8 +29,6 @@ from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.security.members import configure_member
 from kvferry.transfer.exchange.loop import ChannelLoop
 
-__all__ = ["run", "serve"]
-
 log = logging.getLogger(__name__)
 
 

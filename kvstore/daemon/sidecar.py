@@ -70,8 +70,6 @@ from kvferry.transfer.transport import TrafficClass
 from kvferry.transfer.verbs.adapters import find_expected_ports
 from kvferry.types import Incarnation, NodeAddress, NodeId
 
-__all__ = ["Sidecar"]
-
 log = logging.getLogger(__name__)
 
 _STOP_SECONDS = 0.5

@@ -12,8 +12,6 @@ from typing import Any, ParamSpec, TypeVar
 
 from kvferry.transfer.setup_threads import PeerExecutor
 
-__all__ = ["OwnThreads", "in_own_thread", "in_setup_thread"]
-
 log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 0.5

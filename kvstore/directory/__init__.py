@@ -6,6 +6,7 @@ implementation, over the index in ``placements``. ``inventory`` builds a node's 
 ``contents`` collects. The ``redis_*`` modules and ``node_json`` are the parts of ``kvstore.redis_directory``.
 """
 
-from kvferry.kvstore.directory.embedded import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
+from kvferry.kvstore.directory.embedded import Directory, EmbeddedDirectory
+from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, Replica
 
 __all__ = ["Directory", "EmbeddedDirectory", "InventoryDigest", "InventoryReport", "Replica"]

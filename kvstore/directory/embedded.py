@@ -18,8 +18,6 @@ from kvferry.kvstore.directory.placements import NOTHING, Holder, InventoryDiges
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 
-__all__ = ["Directory", "EmbeddedDirectory", "InventoryDigest", "InventoryReport", "Replica"]
-
 _MAX_NODES = 10_000
 
 

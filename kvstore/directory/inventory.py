@@ -14,8 +14,6 @@ from kvferry.kvstore.pool.journal import Changes, Stored
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import NodeAddress
 
-__all__ = ["Inventory"]
-
 # The maximum number of keys in one report. Applying that many takes 1 to 3 ms in the embedded directory, and 15 ms across
 # 16 Lua scripts in Redis.
 _MAX_KEYS = 1024

@@ -23,19 +23,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.directory.entry_table import NUM_TAGS, create_entry_table
 from kvferry.types import NodeAddress
 
-__all__ = [
-    "NOTHING",
-    "TAG_BYTES",
-    "InventoryDigest",
-    "InventoryReport",
-    "Placements",
-    "Replica",
-    "key_bits",
-    "leading",
-    "replicas",
-    "split",
-]
-
 TAG_BYTES = 4
 _TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 

@@ -41,8 +41,6 @@ from kvferry.common.text_files import parse_secret, read_file
 from kvferry.errors import ConfigError, PeerUnavailableError, Where
 from kvferry.kvstore.directory.redis_url import RedisUrl, parse_redis_url
 
-__all__ = ["RedisLink", "Script"]
-
 _CALL_SECONDS = 2.0
 _MAX_CONNECTIONS = 4
 _ADDRESS_CHECK_SECONDS = 15.0

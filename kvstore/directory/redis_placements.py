@@ -24,8 +24,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, split
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
 
-__all__ = ["cleaning", "lookup", "read_lookup", "read_reporting", "reporting"]
-
 _PARTITIONS = 16
 _BUCKETS = 4096
 _SHARDS = 256

@@ -15,8 +15,6 @@ from urllib.parse import unquote
 
 from redis.asyncio.connection import parse_url
 
-__all__ = ["RedisUrl", "parse_redis_url"]
-
 _SCHEME = re.compile(r"unix|(?:redis|valkey)(?P<tls>s)?(?:\+(?P<mode>sentinel|cluster))?")
 _HOST = re.compile(r"\s*(\[[\w:.%]+\]|[\w.-]*)(?::(\d{0,5}))?\s*")
 _FILE_OPTIONS = ("password_file", "sentinel_password_file", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")

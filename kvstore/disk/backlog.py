@@ -14,8 +14,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.pool.journal import Changes, Removal, Removed, Stored
 from kvferry.kvstore.pool.key_map import create_key_map
 
-__all__ = ["Backlog"]
-
 
 class Backlog:
     """A FIFO queue of the blocks to write to disk. Blocks evicted from memory leave it, so it never outgrows the pool.

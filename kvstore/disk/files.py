@@ -39,8 +39,6 @@ from kvferry.kvstore.disk.records import (
 from kvferry.kvstore.disk.rows import Rows, Slots, parse_rows
 from kvferry.kvstore.disk.zeroing import find_runs, zero_slots
 
-__all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
-
 log = logging.getLogger(__name__)
 
 Bytes = npt.NDArray[np.uint8]

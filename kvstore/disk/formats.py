@@ -23,8 +23,6 @@ from kvferry.kvstore.disk.heartbeat import PIECE_BYTES, beat
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots, parse_rows
 
-__all__ = ["MAX_INACTIVE", "FormatSpace", "find_format", "list_formats", "scan_index"]
-
 log = logging.getLogger(__name__)
 
 MAX_INACTIVE = 15

@@ -6,8 +6,6 @@ import numpy as np
 
 from kvferry.kvstore.disk.rows import Slots
 
-__all__ = ["FreeSlots"]
-
 _GROUP_SHIFT = 12
 
 

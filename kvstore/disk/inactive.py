@@ -15,8 +15,6 @@ from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record, describe
 from kvferry.layout import Layout
 
-__all__ = ["InactiveFormat"]
-
 
 class InactiveFormat:
     """Reads the blocks that an earlier model or KV layout has left in the disk tier's ``directories``. Thread-safe.

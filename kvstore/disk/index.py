@@ -26,8 +26,6 @@ from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Rows, Slot
 from kvferry.kvstore.disk.victims import Victims
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
 
-__all__ = ["DiskIndex", "Keep", "SlotBusyError"]
-
 _MAX_SIBLINGS_VISITED = 256
 _NO_PARENT = bytes(KEY_BYTES)
 

@@ -14,8 +14,6 @@ import numpy as np
 from kvferry.keys import KEY_BYTES
 from kvferry.kvstore.disk.rows import KEY, PARENT, Mask, Rows, Slots, list_keys
 
-__all__ = ["MAX_SLOTS", "NONE", "Children", "KeyTable"]
-
 MAX_SLOTS = 1_000_000_000
 """The maximum number of disk slots. A hash table has two positions per slot, and a position must fit in 31 bits."""
 

@@ -13,8 +13,6 @@ from zlib import crc32
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 
-__all__ = ["Lifetimes"]
-
 # The model that predicts block reuse learns from a sample of at most about _MAX_SAMPLED of a full disk's keys. Even on a small
 # disk it takes only the fraction _MAX_RATE, because neighboring blocks are reused together and add little information.
 _MAX_SAMPLED = 4096

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.stripes import StripedFiles
 
-__all__ = ["prepare_changes", "read_keys"]
-
 _MAX_ERASED = 1024  # Loading a disk's index deletes its duplicate and over-quota records in batches of this size.
 
 

@@ -13,8 +13,6 @@ from kvferry.kvstore.disk.key_table import MAX_SLOTS, NONE, KeyTable
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, KEY, ROW_BYTES, ROW_WORDS, TURN, Rows, Slots
 
-__all__ = ["RecordTable"]
-
 
 class RecordTable(Sequence[Record | None]):
     """Stores the metadata record of the KV block in each disk slot. Indexing an empty slot returns None.

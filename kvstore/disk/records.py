@@ -20,21 +20,6 @@ import xxhash
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.layout import Axis, DType, FieldDifference, Kind, Layout, render_differences
 
-__all__ = [
-    "DESCRIPTION_BYTES",
-    "NO_RECORD",
-    "NO_TENANT",
-    "RECORD_BYTES",
-    "Record",
-    "describe",
-    "described_differences",
-    "find_newer_format",
-    "is_header",
-    "make_header",
-    "read_records",
-    "tenant_of",
-]
-
 DESCRIPTION_BYTES = 4096
 _VERSION = 1
 _MAX_VALUE_BYTES = 256  # If an index header would overflow, values longer than this are replaced by their digests.

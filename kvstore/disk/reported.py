@@ -14,8 +14,6 @@ from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.rows import Slots, list_keys
 from kvferry.kvstore.pool.key_map import create_key_map
 
-__all__ = ["ReportedKeys"]
-
 
 class ReportedKeys:
     """The set of block keys that a node has reported to the cluster directory.

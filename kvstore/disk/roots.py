@@ -14,8 +14,6 @@ from kvferry.kvstore.disk.key_table import NONE, KeyTable
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_RECORD, RECORD_BYTES
 from kvferry.kvstore.disk.rows import KEY, Rows, has_parent
 
-__all__ = ["erase_records", "is_blank"]
-
 _KEY_TYPE = f"S{KEY_BYTES}"
 
 

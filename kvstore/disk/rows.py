@@ -10,25 +10,6 @@ import numpy.typing as npt
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record
 
-__all__ = [
-    "CHECKSUM",
-    "CHUNK_SLOTS",
-    "KEY",
-    "PARENT",
-    "ROW_BYTES",
-    "ROW_WORDS",
-    "TENANT",
-    "TURN",
-    "Mask",
-    "Rows",
-    "Slots",
-    "compute_seals",
-    "has_parent",
-    "list_keys",
-    "make_rows",
-    "parse_rows",
-]
-
 Rows = npt.NDArray[np.uint64]
 Slots = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]

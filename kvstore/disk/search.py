@@ -15,8 +15,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.rows import KEY, PARENT, TURN, Mask, Rows, Slots, has_parent
 
-__all__ = ["KeyPattern", "select_ends", "select_newest", "select_roots"]
-
 
 class KeyPattern:
     """A bit pattern for block keys. ``zeros`` and ``ones`` are the pattern with all wildcard bits cleared and set."""

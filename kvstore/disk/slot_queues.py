@@ -8,8 +8,6 @@ import numpy as np
 
 from kvferry.kvstore.disk.rows import Slots
 
-__all__ = ["NO_QUEUE", "SlotQueues"]
-
 NO_QUEUE = 0
 _NO_RANK = (1 << 63) - 1
 _MAX_RECENT = 4

@@ -21,8 +21,6 @@ from kvferry.kvstore.disk.formats import FormatSpace
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots
 
-__all__ = ["DirectoryError", "Drive", "StripedFiles"]
-
 T = TypeVar("T")
 
 # The current model's files grow in steps, at the expense of earlier models' files. Each step takes this fraction of a directory's

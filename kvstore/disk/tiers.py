@@ -12,8 +12,6 @@ from kvferry.kvstore.disk.listing import list_by_value
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
 from kvferry.types import BlockId
 
-__all__ = ["Tiers"]
-
 _MAX_LISTED = 1024
 
 

@@ -12,8 +12,6 @@ from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots
 from kvferry.kvstore.disk.slot_queues import NO_QUEUE, SlotQueues
 
-__all__ = ["Victims"]
-
 # Each block on disk has an integer priority, and the lowest is evicted first. The bits from this position up hold its level of
 # protection from eviction, such as being pinned. The lower bits hold the time of its last use plus how long it should be kept.
 _LEVEL_SHIFT = 60

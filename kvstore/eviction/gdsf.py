@@ -12,8 +12,6 @@ from __future__ import annotations
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.native_pool import Table
 
-__all__ = ["Gdsf"]
-
 # Context length at which attention costs as much per token as the rest of the model: 2 * weights / (4 * layers * hidden size).
 # This is for 8B weights, 32 layers and a hidden size of 4,096. A 70B model gives 53,000.
 _BREAK_EVEN_TOKENS = 30_000

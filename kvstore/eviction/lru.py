@@ -7,8 +7,6 @@ import math
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.native_pool import Table
 
-__all__ = ["Lru"]
-
 
 class Lru(Policy):
     """Evicts first the block that has gone longest since a request last released it."""

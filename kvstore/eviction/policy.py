@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from kvferry.keys import BlockKey
 from kvferry.kvstore.native_pool import Table
 
-__all__ = ["Policy"]
-
 
 class Policy(ABC):
     """Decides the eviction order of cached blocks that are not pinned.

@@ -14,8 +14,6 @@ from __future__ import annotations
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.native_pool import Table
 
-__all__ = ["S3Fifo"]
-
 # The small queue's fraction of the pool. The paper's 0.1 is too short for the pause between chat turns. Hit rates on the Mooncake
 # conversation trace with 10,000 blocks are 0.201 at 0.1, 0.229 at 0.5 and 0.219 at 0.7, against 0.212 for LRU.
 _SMALL_FRACTION = 0.5

@@ -5,8 +5,6 @@ from __future__ import annotations
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.native_pool import Table
 
-__all__ = ["Ttl"]
-
 
 class Ttl(Policy):
     """LRU policy that also expires blocks that have been unused for ``seconds``."""

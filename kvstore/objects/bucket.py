@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from obstore import ObjectMeta
     from obstore.store import ObjectStore, RetryConfig
 
-__all__ = ["Bucket", "BucketOperation"]
-
 log = logging.getLogger(__name__)
 
 Bytes = npt.NDArray[np.uint8]

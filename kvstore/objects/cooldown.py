@@ -6,8 +6,6 @@ from random import Random
 
 from kvferry.common.backoff import double_delay
 
-__all__ = ["Cooldown"]
-
 _MIN_SECONDS = 0.5
 _MAX_SECONDS = 30.0
 

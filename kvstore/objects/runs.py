@@ -26,8 +26,6 @@ from kvferry.kvstore.disk.records import NO_TENANT, RECORD_BYTES, Record, descri
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.layout import Layout
 
-__all__ = ["RUN_BLOCKS", "Run", "build_trailer", "folder_of", "is_intact", "locate_extras", "name_of"]
-
 RUN_BLOCKS = 8
 """Blocks per object.
 

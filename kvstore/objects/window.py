@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["MIN_UPLOADS", "UploadWindow"]
-
 MIN_UPLOADS = 4
 _MAX_UPLOADS = 64
 _MAX_BYTES = 256 << 20

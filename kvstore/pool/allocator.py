@@ -43,8 +43,6 @@ from kvferry.kvstore.pool.values import CommitDelete, FoundValues, LookupAnswer,
 from kvferry.node import Holding
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
-__all__ = ["BlockPool"]
-
 # Each eviction frees this extra fraction of the pool, so that isolated free blocks can merge into runs. In a long-running full
 # pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
 _EXTRA_EVICTION_FRACTION = 1 / 256

@@ -23,17 +23,6 @@ from kvferry.kvstore.holds import Block
 from kvferry.stored import MapBlocks, TierMap
 from kvferry.types import PROBE_PREFIX, BlockState
 
-__all__ = [
-    "DEFAULT_CELLS",
-    "MAX_CELLS",
-    "CellState",
-    "Columns",
-    "build_map",
-    "describe_blocks",
-    "describe_records",
-    "merge_slots",
-]
-
 S = TypeVar("S")
 
 MAX_CELLS = 8192

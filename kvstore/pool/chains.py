@@ -12,8 +12,6 @@ from typing import Protocol, TypeVar
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
 
-__all__ = ["find_with_ancestors", "prompt", "stored_prefix", "walk_evictable"]
-
 
 class _Link(Protocol):
     """A stored block, in memory or on disk. ``parent`` is the key of the preceding block in its prefix, if any."""

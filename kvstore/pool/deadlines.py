@@ -9,8 +9,6 @@ from __future__ import annotations
 import heapq
 from typing import Generic, TypeVar
 
-__all__ = ["Deadlines"]
-
 K = TypeVar("K")
 
 _SPARE_ITEMS = 64

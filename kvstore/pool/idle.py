@@ -12,8 +12,6 @@ from collections.abc import Collection
 from kvferry.keys import BlockKey
 from kvferry.kvstore.pool import BlockPool
 
-__all__ = ["IDLE_SECONDS", "ROOM", "estimate_idle", "evict_idle"]
-
 IDLE_SECONDS = 60.0
 ROOM = 4
 """A pool accepts a replica of a hot prefix only if its cold or empty blocks could hold the prefix this many times.

@@ -11,8 +11,6 @@ from itertools import islice
 
 from kvferry.keys import BlockKey
 
-__all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
-
 # The number of events that the journal keeps. A pool that replaces 1 MiB blocks at 1 GB/s logs this many in about 30 s, so
 # readers that poll every second miss none.
 _MAX_EVENTS = 1 << 16

@@ -16,8 +16,6 @@ from kvferry.common.protocol.client_salts import is_client_salt
 from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey
 from kvferry.kvstore.pool.key_map import create_key_map
 
-__all__ = ["KeyLinks", "RankGroup"]
-
 _MAX_PENDING = 256
 _MAX_CLIENT_SALTS = 16
 # Each rank has its own key for the same block, and a table links those keys. Only above this size does the table drop its oldest

@@ -16,8 +16,6 @@ from kvferry.kvstore.pool.journal import Changes, Removal, Removed
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.stored import LookupPart, MissReason
 
-__all__ = ["Misses"]
-
 _MAX_KEYS = 1 << 16  # The default number of block keys for which the cause of a cache miss is remembered. They take 3 MB.
 _EVICTION_DETAILS = {
     Removal.NEEDED: "the pool was full",

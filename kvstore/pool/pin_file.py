@@ -14,8 +14,6 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.pool.prompts import parse_key
 from kvferry.types import Pin
 
-__all__ = ["SavedPin", "format_pins", "parse_pins"]
-
 _PINS = {pin.value: pin for pin in Pin}
 
 

@@ -18,8 +18,6 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import Policy
 from kvferry.node import PredictedHitRatio
 
-__all__ = ["SIZE_FACTORS", "HitPredictor"]
-
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _ACTUAL = SIZE_FACTORS.index(1.0)
 _ABSENT = len(SIZE_FACTORS)

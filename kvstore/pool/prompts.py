@@ -23,24 +23,6 @@ from kvferry.kvstore.pool import BlockPool, chains
 from kvferry.stored import StoredPrompt, StoredPrompts
 from kvferry.types import BlockState, Pin
 
-__all__ = [
-    "Entry",
-    "ages",
-    "copied",
-    "describe_prefix",
-    "evict_prompt",
-    "evictable",
-    "keys_of",
-    "keys_up_to",
-    "list_extensions",
-    "list_prompts",
-    "named",
-    "parse_key",
-    "pin_prompt",
-    "rank_by_recency",
-    "stem",
-]
-
 Entry = Block | Record
 """A block in memory, or the record of a block that is only on disk."""
 

@@ -8,8 +8,6 @@ from collections.abc import Mapping, Sequence
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.pool.deadlines import Deadlines
 
-__all__ = ["MAX_RETAINED_FRACTION", "RetainedPrefixes"]
-
 MAX_RETAINED_FRACTION = 0.5
 """The fraction of a pool, or of a disk tier, that tenants without a quota may together ask to protect from eviction."""
 

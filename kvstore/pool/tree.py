@@ -11,8 +11,6 @@ from kvferry.kvstore.native_pool import Table
 from kvferry.kvstore.pool.journal import Journal, Removal
 from kvferry.kvstore.pool.views import REMOVALS, BlockView, Slots
 
-__all__ = ["Tree"]
-
 K = TypeVar("K")
 V = TypeVar("V")
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from kvferry.security import PeerRole
 
-__all__ = ["RULES", "get_caller_roles", "get_server_role"]
-
 _ROUTER = PeerRole.ROUTER
 _SIDECAR = PeerRole.SIDECAR
 _ADMIN = PeerRole.ADMIN

@@ -7,8 +7,6 @@ from typing import Any
 from kvferry.proto import admin_pb2
 from kvferry.proto.codec.rpc import Rpc, Wire
 
-__all__ = ["HTTP_PREFIX", "METHODS"]
-
 HTTP_PREFIX = "/admin/api/"
 
 _SERVICE = admin_pb2.DESCRIPTOR.services_by_name["AdminService"]

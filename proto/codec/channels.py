@@ -13,8 +13,6 @@ from kvferry.proto.codec import rpc
 from kvferry.proto.codec.activity import Activity
 from kvferry.security import CredentialSource
 
-__all__ = ["Channels"]
-
 
 class Channels:
     """Opens channels on first use. One may be closed ``idle_seconds`` after its last call has ended."""

@@ -14,8 +14,6 @@ from typing import Any, Generic, TypeVar, get_args, get_origin, get_type_hints
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-__all__ = ["Wire", "derive", "get_fields", "map_enum", "register"]
-
 V = TypeVar("V")
 _Convert = Callable[[Any], Any]
 

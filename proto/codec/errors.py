@@ -23,8 +23,6 @@ from kvferry.errors import (
 from kvferry.proto import types_pb2
 from kvferry.proto.codec.shared import read_error, write_error
 
-__all__ = ["CODES", "from_rpc_error", "to_status"]
-
 # Limit per text field, which may quote caller input. A status repeats each three times, and clients reject more than 8 KiB.
 _MAX_TEXT_BYTES = 512
 # A gRPC server sends no TLS alert, so a client that it rejects sees only a connection that closes before it is ready.

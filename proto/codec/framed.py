@@ -48,8 +48,6 @@ from kvferry.proto.codec.spans import continue_trace
 from kvferry.transfer.exchange.loop import ChannelLoop
 from kvferry.transfer.protocol.sockets import limit_sends
 
-__all__ = ["FramedChannel", "has_tag", "serve_framed"]
-
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")

@@ -20,8 +20,6 @@ from kvferry.proto.codec import shared
 from kvferry.transfer.exchange.messages import Call
 from kvferry.types import Epoch, GrantId, NodeAddress, RequestId
 
-__all__ = ["decode_ticket", "encode_pool"]
-
 _MAX_POOLS = 1024
 _MAX_POOL_BYTES = 1 << 16
 _MIN_SHARED_BLOCKS = 64

@@ -25,8 +25,6 @@ from kvferry.proto import links_pb2 as pb
 from kvferry.proto.codec import shared
 from kvferry.proto.codec.rpc import Rpc, Wire
 
-__all__ = ["CLOSE_PROBE", "OPEN_PROBE", "REPORT_LINKS"]
-
 _SERVICE = "kvferry.v1.LinkService"
 _MAX_CHARS = 512
 _MAX_NUMBER = 1e15

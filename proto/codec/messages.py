@@ -23,43 +23,6 @@ from kvferry.proto.codec.order import read_stamp
 from kvferry.proto.codec.shared import NODE_INFO, REPORT, WORKER_INFO, read_axis, read_keys, read_name, write_axis
 from kvferry.stored import Lookup, LookupPart, MissCount, MissReason, NamespaceUse
 
-__all__ = [
-    "ACQUIRE",
-    "ANNOUNCE",
-    "ATTACH",
-    "COMMIT",
-    "DECODE",
-    "DELETE_BLOCKS",
-    "DRAIN",
-    "EVICT_PROMPT",
-    "EXTEND",
-    "FETCH_BLOCKS",
-    "GET_PROMPT_KEYS",
-    "LEASE",
-    "LOCATE",
-    "MAX_STORE_RANKS",
-    "NODES",
-    "OPEN_GRANT",
-    "OPEN_POOL",
-    "OPEN_RANK",
-    "POOLS",
-    "PREFETCH",
-    "PREFILL",
-    "PREFILL_OUTPUT",
-    "PROBE_BLOCKS",
-    "PUSH",
-    "REPORT_INVENTORY",
-    "RESERVE",
-    "RESERVED",
-    "RESERVED_PART",
-    "RESERVE_PART",
-    "SAMPLING",
-    "SEAL",
-    "TOKEN",
-    "USE",
-    "read_retention",
-]
-
 MAX_STORE_RANKS = 256
 _MAX_OBSTACLE_CHARACTERS = 512  # The reason why a rank has no store is truncated, because the node announces it to the directory.
 _REASONS = {reason.value: reason for reason in MissReason}

@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 from kvferry.errors import OverloadedError
 
-__all__ = ["Places"]
-
 # A pending call uses about 50 KiB across both ends.
 _MAX_CALLS = 4096
 _MAX_PER_CALLER = 2048

@@ -19,24 +19,6 @@ from kvferry.proto import types_pb2
 from kvferry.proto.codec.derive import Wire, derive, map_enum, register
 from kvferry.types import NodeAddress, Path
 
-__all__ = [
-    "ADDRESS",
-    "ENDPOINT",
-    "FINGERPRINT",
-    "GRANT",
-    "LAYOUT",
-    "NODE_INFO",
-    "REPORT",
-    "TICKET",
-    "WORKER_INFO",
-    "read_axis",
-    "read_error",
-    "read_keys",
-    "read_name",
-    "write_axis",
-    "write_error",
-]
-
 # Names are limited to this many characters, because a status or listing with many of them must fit into one message.
 _MAX_NAME = 256
 # Routers list the directory twice a second and most entries do not change, so conversions are cached.

@@ -9,8 +9,6 @@ import grpc.aio
 
 from kvferry.common import tracing
 
-__all__ = ["add_trace", "continue_trace"]
-
 
 def add_trace(options: dict[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments of a call, with the current trace context added to their metadata."""

@@ -17,8 +17,6 @@ from kvferry.security import CredentialSource, PeerRole
 from kvferry.security.credentials import Bundle
 from kvferry.security.roles import Principal
 
-__all__ = ["Guard", "SecureChannel"]
-
 _LOCALHOST = ("ipv4:127.0.0.1:", "ipv6:%5B::1%5D:")
 
 # gRPC's core calls these objects during each handshake, but grpc.aio keeps no reference to them.

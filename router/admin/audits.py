@@ -23,8 +23,6 @@ from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads.bodies import parse
 
-__all__ = ["audit_prompt"]
-
 _INTERRUPTIONS = {"move": Rehearsal.move, "failover": Rehearsal.fail_over}
 _NUM_OUTPUT_TOKENS = 2  # A request for one would need no decode instance.
 

@@ -13,8 +13,6 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.shared.state import DAY, SharedState
 
-__all__ = ["EventLog"]
-
 _MAX_EVENTS = 1000
 _RETENTION_SECONDS = 30 * DAY
 _CONCURRENT_SECONDS = 5.0  # Routers notice the same change within this time of each other.

@@ -27,8 +27,6 @@ from kvferry.router.fleet.suspensions import Suspensions
 from kvferry.router.shared.state import SharedState
 from kvferry.stored import LocateBlocks, LocatedBlocks
 
-__all__ = ["Findings"]
-
 log = logging.getLogger(__name__)
 
 _SUSPENSION_SECONDS = 600.0

@@ -21,16 +21,6 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 
-__all__ = [
-    "Health",
-    "HealthTracker",
-    "describe_rejected_key",
-    "describe_state",
-    "describe_store_error",
-    "get_severity",
-    "list_node_warnings",
-]
-
 _GONE_SECONDS = 600.0
 _MAX_GONE = 4096
 _GONE_CAUSE = "its sidecar has left the directory"

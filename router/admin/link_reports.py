@@ -20,8 +20,6 @@ from kvferry.router.links.sharing import IncidentSharing
 from kvferry.router.links.tracker import LinkTracker
 from kvferry.router.shared.state import SharedState
 
-__all__ = ["create_link_monitor", "export_link_metrics"]
-
 log = logging.getLogger(__name__)
 
 

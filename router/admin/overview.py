@@ -24,8 +24,6 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SharedState
 from kvferry.types import is_probe
 
-__all__ = ["describe_cluster", "describe_instances"]
-
 _MAX_LINKS = 256
 _MEMBERS_PER_SLICE = 16
 _MAX_WARNINGS = 100

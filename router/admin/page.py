@@ -10,8 +10,6 @@ from importlib import resources
 
 from aiohttp import web
 
-__all__ = ["create_routes"]
-
 # These files hold no cluster data and need no key: the page must load before it can ask for one.
 _FILES = {
     "/admin": ("admin.html", "text/html"),

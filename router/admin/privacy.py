@@ -16,8 +16,6 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.plane import ACTIONS
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 
-__all__ = ["conceal", "needs_admin"]
-
 _PRIVATE_FIELDS = ("caller", "key", "keys", "tenant", "tenants")
 _QUOTATION = re.compile(r"""(?<!\w)['"`]|\{|\[\d""")
 

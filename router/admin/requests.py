@@ -27,8 +27,6 @@ from kvferry.router.request.ttft import TtftStage
 from kvferry.router.shared.erased import ErasedTenants
 from kvferry.router.shared.state import DAY, SharedState
 
-__all__ = ["FinishedRequest", "RequestLog"]
-
 _MAX_REQUESTS = 2048
 _BATCH_SIZE = 16
 _MAX_BATCHES = 256

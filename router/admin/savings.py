@@ -22,8 +22,6 @@ from kvferry.router.shared.state import DAY, SharedState
 from kvferry.stored import STORE_SOURCES, MissReason, NamespaceUse
 from kvferry.types import Role
 
-__all__ = ["Savings"]
-
 _RETENTION_SECONDS = 30 * DAY
 _MAX_ROUTERS = 1024
 _MAX_REPORTERS = 1 << 14

@@ -17,8 +17,6 @@ from kvferry.router.api.failures import Failure
 from kvferry.router.api.labels import Account
 from kvferry.router.shared.state import DAY, SharedState
 
-__all__ = ["TimeSeries"]
-
 # A client that leaves sooner has probably changed its mind, as code completion does with each keystroke.
 MIN_ABANDONED_SECONDS = 1.0
 

@@ -54,16 +54,15 @@ from kvferry.router.admin.traffic import Traffic
 from kvferry.router.admin.unequal_members import list_setting_warnings, list_speed_warnings
 from kvferry.router.admin.weight_updates import WeightUpdates
 from kvferry.router.admin.withdrawing import Withdrawer
-from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
+from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
+from kvferry.router.api.keys import KeyRole, Principal
 from kvferry.router.audit.auditor import Auditor
 from kvferry.router.audit.sampling import ContinuousAudit, choose_rate
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.misses.causes import Cause
 from kvferry.router.shared.state import DAY
 from kvferry.security import get_credentials, list_warnings
-
-__all__ = ["AdminService", "Reply"]
 
 log = logging.getLogger(__name__)
 audit = logging.getLogger("kvferry.audit")

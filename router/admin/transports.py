@@ -19,10 +19,9 @@ from kvferry.proto.codec import rpc
 from kvferry.proto.codec.admin import HTTP_PREFIX, METHODS
 from kvferry.proto.codec.errors import CODES
 from kvferry.router.admin.service import AdminService
-from kvferry.router.api.auth import AccessError, Authenticator, KeyRole, Principal, get_principal
+from kvferry.router.api.auth import Authenticator, get_principal
 from kvferry.router.api.errors import HTTP, json_response
-
-__all__ = ["create_grpc_handlers", "create_http_route"]
+from kvferry.router.api.keys import AccessError, KeyRole, Principal
 
 # As for gRPC. Only searches are large, and they need the admin role.
 _MAX_ADMIN_BYTES = 4 << 20

@@ -21,11 +21,10 @@ from kvferry.router.admin.health import describe_rejected_key, list_node_warning
 from kvferry.router.admin.watch import Answer
 from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gaps
+from kvferry.router.fleet.records import Incompatible, PairState, PairStatus, Record
 from kvferry.router.fleet.refusals import explain_with_refusal
-from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
-
-__all__ = ["count_nodes", "is_whole", "readiness", "state"]
 
 _MAX_HANDOFFS = 40
 _redact_url = lru_cache(maxsize=4096)(redact)

@@ -19,8 +19,6 @@ from kvferry.router.admin.features import export_feature_metrics
 from kvferry.router.admin.node_metrics import NodeMetrics, unregister_node_metrics
 from kvferry.router.fleet.registry import Registry
 
-__all__ = ["Answer", "Watch"]
-
 _TIMEOUT_SECONDS = 1.0
 # In a large fleet, calls also wait for each other.
 _EXTRA_SECONDS_PER_SIDECAR = 0.02

@@ -21,8 +21,6 @@ from kvferry.router.scheduling.demand import Demand, has_prompt
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler
 
-__all__ = ["REQUESTS_PER_DECODE", "Cause", "Controller", "Entry", "Limits", "Rejection"]
-
 REQUESTS_PER_DECODE = 256
 
 # Even a fully cached prompt takes a slot in a batch.

@@ -11,14 +11,14 @@ from kvferry.common.metrics import Metrics
 from kvferry.common.open_files import create_limit_error
 from kvferry.config.admission import AdmissionOptions
 from kvferry.errors import OverloadedError
-from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
+from kvferry.router.admission.controller import Controller, Rejection
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import Work, list_scaled_to_zero, measure_needed_instances, measure_pressure
-from kvferry.router.admission.rejections import create_rejection
+from kvferry.router.admission.queue import Entry
+from kvferry.router.admission.rejections import Cause, create_rejection
 from kvferry.router.admission.waiters import Waiters
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.scheduling.scheduler import Scheduler
-
-__all__ = ["Entry", "Gate"]
 
 # OpenAI's clients ignore a longer Retry-After.
 _MAX_RETRY_SECONDS = 60

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Controller, Limits
+from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Controller
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.sizing import (
     Queued,
     divide_by_instances,
@@ -23,8 +24,6 @@ from kvferry.router.scheduling.duties.needs import Needs
 from kvferry.router.scheduling.occupancy import measure_occupancy
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
-
-__all__ = ["Pressure", "measure_pressure"]
 
 # The recent load only fades. It is rounded to these decimal places, so that an idle pool reaches 0.
 _DECIMALS = 2

@@ -16,8 +16,6 @@ from operator import attrgetter
 
 from kvferry.router.scheduling.demand import Demand
 
-__all__ = ["Entry", "TenantQueue"]
-
 _ORDER = attrgetter("priority", "due")
 
 

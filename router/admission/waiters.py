@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvferry.router.admission.controller import Controller, Entry, Rejection
+from kvferry.router.admission.controller import Controller, Rejection
+from kvferry.router.admission.queue import Entry
 
 # Backlogs shrink with time and instances join without an event, so a non-empty queue is also polled.
 _POLL_SECONDS = 0.02

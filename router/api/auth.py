@@ -30,18 +30,6 @@ from kvferry.router.api.request_ids import read_request_id
 from kvferry.security import is_loopback
 from kvferry.security.reloading import Reloading, TransientError
 
-__all__ = [
-    "AccessError",
-    "Authenticator",
-    "EngineKey",
-    "KeyRole",
-    "Principal",
-    "get_engine_headers",
-    "get_principal",
-    "has_role",
-    "list_http_warnings",
-]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

@@ -12,8 +12,6 @@ from aiohttp.payload import Payload
 
 from kvferry.router.payloads.spliced import Outgoing, Spliced
 
-__all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload", "write_in_slices"]
-
 T = TypeVar("T")
 
 MAX_INLINE_BYTES = 256 << 10

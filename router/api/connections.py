@@ -27,8 +27,6 @@ from kvferry.config.router import KEEP_ALIVE_TIMEOUT_SECONDS
 from kvferry.router.api.encodings import discard_body, is_encoded
 from kvferry.router.api.errors import plain_error_response
 
-__all__ = ["ClientConnection", "ClientSite", "count_max_requests"]
-
 log = logging.getLogger(__name__)
 
 _MAX_HEADER_BYTES = 64 << 10

@@ -7,8 +7,6 @@ from collections.abc import Collection
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-__all__ = ["Cors"]
-
 _PREFLIGHT_HEADERS = {"access-control-allow-methods": "GET, POST, PUT", "access-control-max-age": "600"}
 _EXPOSED_HEADERS = "x-request-id, retry-after, x-should-retry"
 

@@ -13,8 +13,6 @@ import socket
 import struct
 from collections.abc import Callable
 
-__all__ = ["Delivery"]
-
 _POLLS_PER_TIMEOUT = 8
 # After the idle timeout has ended its request, a client has this long to read the rest of the stream and the error event.
 _GRACE_SECONDS = 60.0

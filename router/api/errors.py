@@ -14,19 +14,6 @@ from pydantic_core import to_json
 from kvferry.errors import InternalError, KvferryError, Reason
 from kvferry.router.api.keys import AccessError
 
-__all__ = [
-    "HTTP",
-    "HttpShape",
-    "access_error_response",
-    "error_body",
-    "error_event",
-    "error_response",
-    "frame_stream_error",
-    "handle_errors",
-    "json_response",
-    "plain_error_response",
-]
-
 log = logging.getLogger(__name__)
 
 

@@ -36,14 +36,15 @@ from kvferry.errors import (
 from kvferry.router.admission.gate import Gate
 from kvferry.router.admission.rejections import Cause
 from kvferry.router.api.accounting import Accounting
-from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
-from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
+from kvferry.router.api.auth import get_engine_headers, get_principal
+from kvferry.router.api.bulk import to_payload, write_in_slices
 from kvferry.router.api.delivery import Delivery
 from kvferry.router.api.encodings import is_encoded
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
 from kvferry.router.api.failures import Failure, skim_model
 from kvferry.router.api.floods import Floods, Refusal, identify
 from kvferry.router.api.folds import Folds
+from kvferry.router.api.keys import AccessError
 from kvferry.router.api.labels import Account
 from kvferry.router.api.request_ids import read_request_id
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
@@ -51,12 +52,10 @@ from kvferry.router.fleet.catalog import Catalog
 from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.lag import Countdowns
 from kvferry.router.fleet.registry import Registry
-from kvferry.router.payloads.sse import DONE
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.router.request.permit import OVERHEAD_BYTES
 from kvferry.router.request.run import Run
 from kvferry.router.request.ttft import TtftStage
-
-__all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,6 @@ from kvferry.router import native
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.payloads.spliced import Outgoing, Piece, Spliced
 
-__all__ = ["Folds"]
-
 _DATA = b"data: "
 _MIN_FOLDED_BYTES = 512
 # The router reads or changes every item of these arrays, so none of their items is cut out whole.

@@ -11,8 +11,6 @@ from kvferry.common.protocol.timing import TOKENIZE_HEADER
 from kvferry.common.protocol.trails import ACTION_HEADER, VERSIONS_HEADER
 from kvferry.common.protocol.wanted_weights import REQUIRED_HEADER
 
-__all__ = ["add_field", "build_inbound", "filter_headers", "is_utf8"]
-
 _NOT_FORWARDED = frozenset(
     {
         # These describe one connection (7.6.1), or authenticate to one proxy (11.7).

@@ -13,8 +13,6 @@ from kvferry.common.values import parse_enum
 from kvferry.keys import derive_namespace, is_derived
 from kvferry.router.api.tenants import MAX_NAMESPACE, Tenant
 
-__all__ = ["AccessError", "KeyRole", "Principal", "check_key", "hash_key", "parse_keys"]
-
 _FIELDS = ("name", "key", "sha256", "role", "tenant")
 _ANY_TENANT = "*"
 

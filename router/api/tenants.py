@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace, derive_namespace, is_derived
 
-__all__ = ["MAX_NAMESPACE", "NAMESPACE_HEADER", "Tenant"]
-
 NAMESPACE_HEADER = "x-kvferry-namespace"
 MAX_NAMESPACE = 256
 

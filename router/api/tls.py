@@ -9,8 +9,6 @@ from kvferry.common.metrics import Metrics
 from kvferry.errors import ConfigError
 from kvferry.security.reloading import Reloading
 
-__all__ = ["create_server_context"]
-
 
 def create_server_context(certificate: Path | None, key: Path | None, metrics: Metrics | None = None) -> ssl.SSLContext | None:
     """Return a context that serves each new connection with the files' current content, or None for plain HTTP.

@@ -24,8 +24,6 @@ from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.fleet.instances import Pair
 
-__all__ = ["Audit", "Auditor", "Finding", "Served"]
-
 _FIRST_TOKEN = "first token"  # noqa: S105
 
 

@@ -18,8 +18,6 @@ from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.bodies import parse, write
 
-__all__ = ["CALL_SECONDS", "Target", "build_body"]
-
 CALL_SECONDS = 120.0
 
 _MIN_POLL_SECONDS = 0.02

@@ -20,8 +20,6 @@ from kvferry.router.audit.auditor import Audit, Auditor
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.fleet.registry import Registry
 
-__all__ = ["OVERHEAD_TOKENS", "Budget", "ContinuousAudit"]
-
 log = logging.getLogger(__name__)
 
 _PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/generate")

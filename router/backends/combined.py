@@ -35,8 +35,6 @@ from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pa
 from kvferry.router.fleet.refusals import explain_unannounced, explain_with_refusal
 from kvferry.router.payloads import bodies
 
-__all__ = ["CombinedBackend"]
-
 _REFUSALS = {VLLM: index_by_path(vllm_routes.REFUSALS), SGLANG: index_by_path(sglang_routes.REFUSALS)}
 
 

@@ -12,8 +12,6 @@ from kvferry.router.estimates.prefills import PrefillQueue
 from kvferry.router.estimates.reuse import Reuse
 from kvferry.router.estimates.slowdown import Speed
 
-__all__ = ["Backlog", "Profile", "prefill_features"]
-
 # An instance's utilization is measured over this many prefills, within a second and FADE_SECONDS, so that it follows bursts.
 _NUM_WINDOW_PREFILLS = 10
 _HANDOFF_PRIOR = 0.02, 1e-7

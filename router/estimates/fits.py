@@ -7,8 +7,6 @@ from collections import deque
 from collections.abc import Sequence
 from operator import mul, truediv
 
-__all__ = ["LinearFit", "Ratio", "Samples"]
-
 FADE_SECONDS = 20.0
 """The time constant with which the router forgets, so that a disturbance leaves no trace after a minute or two."""
 

@@ -10,8 +10,6 @@ from dataclasses import dataclass
 
 from kvferry.router.estimates.fits import Samples
 
-__all__ = ["Stream", "Streams", "predict_end"]
-
 
 @dataclass(slots=True, eq=False)
 class Stream:

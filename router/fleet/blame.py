@@ -24,24 +24,6 @@ from kvferry.errors import (
     StaleGrantError,
 )
 
-__all__ = [
-    "AbortedError",
-    "EngineError",
-    "HungError",
-    "LagError",
-    "Ledger",
-    "RolloutError",
-    "RouterError",
-    "Scope",
-    "StoppingError",
-    "Target",
-    "UnexplainedError",
-    "apply_health",
-    "find_scope",
-    "may_be_lag",
-    "recast",
-]
-
 Target = str | tuple[str, str]
 """The name of an instance, or the key of a pair."""
 

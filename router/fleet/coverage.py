@@ -7,8 +7,6 @@ from typing import NamedTuple
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.fleet.registry import Registry
 
-__all__ = ["Coverage", "assess_models", "explain_pause", "list_gaps", "list_outdated_models"]
-
 _OUTAGE = "its requests cannot be served"
 
 

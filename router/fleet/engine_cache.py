@@ -9,15 +9,13 @@ from itertools import accumulate
 
 import numpy as np
 
-from kvferry.common.prefixes.prefix_hashes import hash_blocks, shorten_hash
+from kvferry.common.prefixes.prefix_hashes import shorten_hash
 from kvferry.common.protocol.cache_runs import HASH_BYTES, UNKNOWN_SALT, Run
 from kvferry.keys import Namespace
 from kvferry.kvstore.pool.block_map import CellState, Columns, build_map
 from kvferry.router.fleet.cached_runs import CachedRuns, find_salt, list_hashes, remember_salt
 from kvferry.stored import MapBlocks, TierMap
 from kvferry.types import PoolCounts
-
-__all__ = ["EngineCache", "PromptTotals", "hash_blocks"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,6 @@ from kvferry.layout import FieldDifference, Layout, differences, render_differen
 from kvferry.node import HandoffFormat, NodeInfo, WorkerInfo
 from kvferry.types import Role
 
-__all__ = ["ANY_MODEL", "REFERENCE", "SGLANG", "VLLM", "Instance", "KvFormat", "Pair"]
-
 REFERENCE = "reference"
 SGLANG = "sglang"
 VLLM = "vllm"

@@ -16,8 +16,6 @@ from operator import itemgetter
 from kvferry.clock import Clock
 from kvferry.common.supervisor import restarting, surviving
 
-__all__ = ["Countdown", "Countdowns", "RunningClock", "running_timeout"]
-
 _TICK_SECONDS = 0.1
 # Of a longer gap between two ticks, only this much counts as running time.
 _MAX_GAP_SECONDS = 0.2

@@ -18,8 +18,6 @@ from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.fleet.records import PairState, PairStatus, Record, RecordIndex
 
-__all__ = ["PairTable"]
-
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
 # After a trainer's step, the instances whose resume is noticed first get all the waiting requests.

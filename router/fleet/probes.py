@@ -9,8 +9,6 @@ from itertools import product
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.records import PairStatus, Record
 
-__all__ = ["take_probes"]
-
 # Checking a large fleet all at once would overload the router, so that the checks of healthy instances time out.
 _MAX_HEALTH_CHECKS = 128
 

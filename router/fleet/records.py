@@ -17,8 +17,6 @@ from kvferry.router.estimates.engines import Backlog
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.types import Role
 
-__all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]
-
 
 class PairState(Enum):
     NEW = "new"

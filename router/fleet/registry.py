@@ -23,8 +23,6 @@ from kvferry.router.fleet.records import Incompatible, KnownModel, PairState, Pa
 from kvferry.router.fleet.stalled_links import StalledLinks
 from kvferry.types import NodeAddress, NodeId, Role
 
-__all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
-
 # The first cooldown is short, because a health check follows at once.
 _MIN_COOLDOWN_SECONDS = 0.25
 _MAX_COOLDOWN_SECONDS = 8.0

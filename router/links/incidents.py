@@ -10,11 +10,10 @@ from statistics import median
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import format_rate
+from kvferry.router.links.comparison import diagnose
 from kvferry.router.links.matrix import LinkMatrix
 from kvferry.router.links.polish import MIN_PEERS, End, Scope, attribute
-from kvferry.router.links.series import LinkSeries, diagnose
-
-__all__ = ["Culprit", "Incident", "Incidents"]
+from kvferry.router.links.series import LinkSeries
 
 # How long attribution waits for probes of the adjacent links. It waits twice as long for one that is suspect itself.
 _WITNESS_SECONDS = 20.0

@@ -12,8 +12,6 @@ from kvferry.router.links.busy_ports import RecentTraffic
 from kvferry.router.links.polish import MIN_PEERS, End
 from kvferry.router.links.series import LinkSeries
 
-__all__ = ["LinkMatrix", "order_ring", "sample_peers"]
-
 _MAX_LINKS = 100_000
 _MAX_LINKS_PER_SENDER = 512
 _MAX_PEERS = 32

@@ -19,9 +19,6 @@ from kvferry.router.links.incidents import Incident
 from kvferry.router.links.matrix import sample_peers
 from kvferry.router.links.tracker import TICK_SECONDS, LinkTracker, PolledSidecar
 
-__all__ = ["LinkMonitor"]
-
-
 _POLL_TIMEOUT_SECONDS = 3.0
 # Shorter than the timeouts of the dashboard and the CLI.
 _MEASURE_SECONDS = 25.0

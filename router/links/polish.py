@@ -9,8 +9,6 @@ from enum import Enum
 from statistics import median_high
 from typing import NamedTuple
 
-__all__ = ["MIN_PEERS", "End", "Scope", "attribute"]
-
 MIN_PEERS = 3
 """With fewer peers, a median cannot tell a slow port from a slow path."""
 

@@ -11,10 +11,8 @@ from typing import NamedTuple
 
 from kvferry.common.protocol.links import Probe
 from kvferry.router.links.busy_ports import Transfers
-from kvferry.router.links.comparison import MAX_SLOW_RATIO, Comparison, Conditions, diagnose
+from kvferry.router.links.comparison import MAX_SLOW_RATIO, Comparison, Conditions
 from kvferry.router.links.polish import End
-
-__all__ = ["LinkSeries", "diagnose"]
 
 _MIN_BASELINE = 3
 _MAX_BASELINE = 15

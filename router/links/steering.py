@@ -12,8 +12,6 @@ from kvferry.router.links.incidents import Incident
 from kvferry.router.links.matrix import LinkMatrix
 from kvferry.router.links.polish import End
 
-__all__ = ["choose_avoided_rails", "compute_health"]
-
 
 def compute_health(matrix: LinkMatrix, incidents: Iterable[Incident]) -> LinkHealth:
     """Average each culprit's factor with those of its parallel rails. An incident of the whole fabric steers nothing."""

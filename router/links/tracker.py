@@ -20,8 +20,6 @@ from kvferry.router.links.matrix import LinkMatrix, sample_peers
 from kvferry.router.links.steering import choose_avoided_rails, compute_health
 from kvferry.router.links.traffic import TrafficScreen
 
-__all__ = ["TICK_SECONDS", "LinkTracker", "PolledSidecar"]
-
 TICK_SECONDS = 1.0
 
 _NUM_PEERS = 4

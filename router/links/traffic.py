@@ -8,8 +8,6 @@ from statistics import median
 
 from kvferry.common.protocol.links import SentTransfer
 
-__all__ = ["TrafficScreen"]
-
 # A transfer is judged once the other senders have had time to report those that overlapped with it.
 _SETTLE_SECONDS = 1.0
 _MAX_PENDING = 4096

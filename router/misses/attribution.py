@@ -16,8 +16,6 @@ from kvferry.router.misses.causes import Cause, Miss
 from kvferry.router.misses.memory import Match, Visit
 from kvferry.stored import LookupPart, MissReason
 
-__all__ = ["Circumstances", "attribute", "estimate_reusable", "explain_lookup"]
-
 # A hit this far below an estimated border is taken to be at that border.
 _ESTIMATE_ERROR = 0.25
 # The most tokens at the end of a prompt that open the response, and that the next turn may render differently.

@@ -7,8 +7,6 @@ from enum import StrEnum
 from operator import attrgetter
 from typing import NamedTuple
 
-__all__ = ["Cause", "Miss", "hide_other_tenants"]
-
 
 class Cause(StrEnum):
     """Why tokens were not served from a cache."""

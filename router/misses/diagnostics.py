@@ -21,18 +21,6 @@ from kvferry.router.misses.prompts import FIRST_MESSAGE
 if TYPE_CHECKING:
     from kvferry.router.misses.prompts import Prompt
 
-__all__ = [
-    "MESSAGES_PATH",
-    "RESPONSES_PATH",
-    "Comparison",
-    "Sent",
-    "SentPrompts",
-    "compare",
-    "describe_for_anthropic",
-    "describe_for_openai",
-    "read_compared_id",
-]
-
 MESSAGES_PATH = "/v1/messages"
 RESPONSES_PATH = "/v1/responses"
 

@@ -18,8 +18,6 @@ from kvferry.router.misses.prompts import FIRST_MESSAGE, TOOLS, Options, name_pa
 if TYPE_CHECKING:
     from kvferry.router.misses.prompts import Prompt
 
-__all__ = ["Change", "Match", "PromptMemory", "Variant", "Visit", "name_change"]
-
 _MAX_HASHES = 400_000
 _JOURNAL_HEAD_WORDS = 5  # The last is the number of parts.
 

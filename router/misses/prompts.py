@@ -15,8 +15,6 @@ from kvferry.router.payloads.raw import Raw
 if TYPE_CHECKING:
     Prompt: TypeAlias = native.Prompt
 
-__all__ = ["FIRST_MESSAGE", "OPTION_FIELDS", "TOOLS", "Options", "derive_scope", "hash_options", "name_part", "split"]
-
 TOOLS = 0
 FIRST_MESSAGE = 2
 """The positions of a prompt's parts. The system prompt is between these."""

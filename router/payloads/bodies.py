@@ -16,25 +16,6 @@ from kvferry.router.payloads import sse
 from kvferry.router.payloads.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.router.payloads.spliced import Outgoing, Piece, Spliced
 
-__all__ = [
-    "MAX_PARSED_BYTES",
-    "MESSAGE_FIELDS",
-    "edit_events",
-    "encode_messages",
-    "find_message",
-    "find_stream_error",
-    "has_final_event",
-    "is_batch",
-    "is_json",
-    "is_set",
-    "measure_prompt",
-    "parse",
-    "read",
-    "serialize_prompt",
-    "splice",
-    "write",
-]
-
 MAX_PARSED_BYTES = 16 << 10
 """A larger request is not parsed as a whole."""
 

@@ -15,8 +15,6 @@ from typing import Any
 from kvferry.errors import InvalidRequestError
 from kvferry.router import native
 
-__all__ = ["PROMPT_FIELDS", "Raw", "RawReader", "outline", "release"]
-
 PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
 
 _MAX_FIELDS = 1024

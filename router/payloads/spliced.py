@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-__all__ = ["MAX_COPIED_BYTES", "Outgoing", "Piece", "Spliced"]
-
 Piece = bytes | bytearray | memoryview
 
 MAX_COPIED_BYTES = 64 << 10

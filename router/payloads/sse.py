@@ -14,8 +14,6 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-__all__ = ["DONE", "Batch", "BlockReader", "is_normal", "normalize", "split_event", "split_events"]
-
 DONE = b"data: [DONE]\n\n"
 
 _BOM = b"\xef\xbb\xbf"

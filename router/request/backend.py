@@ -12,8 +12,6 @@ from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.request.steps import Part, RequestEvent
 from kvferry.router.scheduling.policy import Demand
 
-__all__ = ["Attempt", "Backend", "Ending", "Request"]
-
 Ending = tuple[RequestEvent, Any]
 """The last event of a step, and its output or None."""
 

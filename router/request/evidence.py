@@ -15,8 +15,6 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.policy import Demand
 
-__all__ = ["Evidence"]
-
 log = logging.getLogger(__name__)
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from kvferry.errors import KvferryError
 from kvferry.router.fleet.instances import SGLANG, Instance
 
-__all__ = ["cannot_continue", "explain_failure", "has_other_weights"]
-
 
 def cannot_continue(origin: Instance, other: Instance) -> bool:
     """Return whether the instance ``other`` is known to be unable to take over a response stream from ``origin``.

@@ -12,8 +12,6 @@ from kvferry.router.request import steps
 from kvferry.router.request.remainder import deduct_output
 from kvferry.router.scheduling.policy import Demand, Flight, Progress
 
-__all__ = ["Feedback"]
-
 # These patterns find token counts in a response without parsing its JSON. Generated text cannot match them, because quotes inside
 # JSON strings are escaped.
 _PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})')

@@ -68,8 +68,6 @@ from kvferry.router.request.steps import (
     TookOver,
 )
 
-__all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
-
 
 class State(Enum):
     # Hash by identity for speed. Enum's own hash is Python code, and each request event needs several hashes.

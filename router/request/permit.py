@@ -8,11 +8,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from kvferry.errors import Reason
-from kvferry.router.admission.gate import Entry, Gate
+from kvferry.router.admission.gate import Gate
+from kvferry.router.admission.queue import Entry
 from kvferry.router.request import steps
 from kvferry.router.scheduling.demand import Demand
-
-__all__ = ["Lookahead", "Permit"]
 
 # Leaving the queue before the request's own timeout yields a 429, which clients retry, instead of a 504.
 _MAX_WAIT_FRACTION = 0.95

@@ -18,8 +18,6 @@ from kvferry.router.request.timeline import Span
 from kvferry.router.scheduling.candidates import has_alternative
 from kvferry.router.scheduling.policy import Demand, Failures
 
-__all__ = ["RequestFailures", "locate_error"]
-
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
 # For this long, a request avoids an instance that has refused to continue it. After that, the instance may have loaded the
 # weights or the adapter that it lacked.

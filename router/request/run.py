@@ -23,8 +23,6 @@ from kvferry.router.request.record import RunRecord
 from kvferry.router.request.stats import RequestStats
 from kvferry.router.request.timeout import RequestTimeout
 
-__all__ = ["Run"]
-
 T = TypeVar("T")
 
 

@@ -12,8 +12,6 @@ import msgspec
 from kvferry.router.request.backend import Ending
 from kvferry.router.request.steps import Part, RequestEvent
 
-__all__ = ["Step", "StepTasks"]
-
 
 class Step(msgspec.Struct):
     """One cancellable step of a request, such as its prefill.

@@ -8,36 +8,6 @@ import msgspec
 
 from kvferry.errors import KvferryError, Stage
 
-__all__ = [
-    "Blame",
-    "CallerLeft",
-    "Cancel",
-    "Choose",
-    "Chosen",
-    "Closed",
-    "Command",
-    "DeadlinePassed",
-    "DecodeReady",
-    "Decoded",
-    "Emit",
-    "End",
-    "Failed",
-    "FirstToken",
-    "Granted",
-    "Moved",
-    "OpenGrant",
-    "Part",
-    "Reported",
-    "RequestEvent",
-    "Resume",
-    "Retry",
-    "Revoke",
-    "StartDecode",
-    "StartPrefill",
-    "StartTimer",
-    "TimerFired",
-]
-
 
 class Part(Enum):
     """One step of the router's attempt to serve a request, such as its prefill. Each step can fail or be cancelled."""

@@ -13,8 +13,6 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
 
-__all__ = ["Candidate", "Option", "Span", "Timeline"]
-
 # How many instances that the scheduler did not choose are recorded per role (prefill or decode), to explain its choice. The limit
 # keeps the cost of a request independent of the size of the fleet.
 _MAX_ALTERNATIVES = 4

@@ -16,8 +16,6 @@ from kvferry.common.prefixes.prompt_keys import hash_prompt
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.router import native
 
-__all__ = ["Tokens", "hash_keys", "parse_tokens", "to_tokens"]
-
 Tokens: TypeAlias = npt.NDArray[np.uint32]
 
 

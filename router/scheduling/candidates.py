@@ -9,11 +9,10 @@ from dataclasses import dataclass, replace
 
 from kvferry.router.fleet.blame import Target
 from kvferry.router.fleet.instances import Pair
-from kvferry.router.fleet.registry import Record, Registry
+from kvferry.router.fleet.records import Record
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand, Failures, has_prompt
 from kvferry.types import Role
-
-__all__ = ["Candidates", "find_candidates", "has_alternative"]
 
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field, replace
 from kvferry.errors import KvferryError
 from kvferry.router.fleet.instances import REFERENCE
 
-__all__ = ["Demand", "Failures"]
-
 # A smaller hit counts as a miss. Otherwise the first instance to cache a common system prompt would attract nearly all requests.
 MIN_HIT_RATIO = 0.3
 

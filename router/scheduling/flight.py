@@ -14,8 +14,6 @@ from kvferry.router.scheduling.forecast import Forecast, Prediction, PrefillPlan
 from kvferry.router.scheduling.network import Transfer
 from kvferry.router.scheduling.training import Training
 
-__all__ = ["Flight", "Progress"]
-
 # The longest pause of a stream that moves. After that, its client gets what the source has generated meanwhile.
 MOVE_SECONDS = 4.0
 # Progress on a response that does not stream shows only at its end, or in a report, which may lag by this much.

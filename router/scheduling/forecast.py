@@ -14,8 +14,6 @@ from kvferry.router.scheduling.network import Network
 from kvferry.router.scheduling.occupancy import count_adapters, has_adapter, measure_occupancy
 from kvferry.router.scheduling.terms import Terms
 
-__all__ = ["Forecast", "Prediction", "PrefillPlan"]
-
 # Sending the KV of this many tokens to a decode instance costs as much as one more request in its batch.
 _TOKENS_PER_REQUEST = 16_000
 MAX_HIT_WEIGHT = 8.0

@@ -10,8 +10,6 @@ from xxhash import xxh3_64_intdigest
 
 from kvferry.router.scheduling.recent import RecentHashes
 
-__all__ = ["RoutingHistory", "hash_prefixes"]
-
 # The history compares prefixes in steps of an eighth, so it may report only this ratio for a prompt that is almost fully cached.
 MIN_FULL_HIT_RATIO = 7 / 8
 _MIN_STEP_BYTES = 64

@@ -16,8 +16,6 @@ from kvferry.kvstore.directory.anchors import add_anchors
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import NodeAddress
 
-__all__ = ["Index"]
-
 log = logging.getLogger(__name__)
 
 # The p99 latency of Redis for 512 blocks, which no lookup exceeds, is 5 to 9 ms (`kvferry bench directory`).

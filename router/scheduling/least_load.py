@@ -12,8 +12,6 @@ from operator import attrgetter, itemgetter
 from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
 
-__all__ = ["LeastLoad"]
-
 # A path at half of its usual speed costs this many requests in flight. Excluding it instead could overload the others.
 _DEGRADED_COST = 8.0
 # Bounds the search if the whole fabric is degraded: it tries this many decode instances for as many prefill instances.

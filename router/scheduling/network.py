@@ -16,8 +16,6 @@ from kvferry.router.estimates.fits import EXPIRY_SECONDS, Ratio
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.links.health import LinkHealth
 
-__all__ = ["Network", "Transfer"]
-
 _INITIAL_BYTES_PER_SECOND = 10e9
 # Hand-offs within a domain are assumed to be this many times as fast as others. Slower ones probably go through the NICs.
 _NVLINK_SPEEDUP = 2.0

@@ -13,8 +13,6 @@ from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
 
-__all__ = ["GuardedPolicy", "create_policy"]
-
 log = logging.getLogger(__name__)
 
 _GROUP = "kvferry.placement"

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 
 from kvferry.router.scheduling.recent import RecentHashes
 
-__all__ = ["RankHistory", "RankLoads"]
-
 # A rank is unused once it has missed this many of its turns, which is rare while it has any conversations of its own.
 _MAX_MISSED_TURNS = 8
 

@@ -40,8 +40,6 @@ from kvferry.router.scheduling.recalls import Recalls
 from kvferry.router.scheduling.residency import Residency
 from kvferry.types import Role
 
-__all__ = ["Scheduler"]
-
 _DEFAULT = LeastLoad()
 # Admission predicts with this under a policy that makes no predictions.
 _ESTIMATOR = LeastCost(prefills_on_decodes=False, has_duties=False)

@@ -167,7 +167,7 @@ def describe_engine_protocol():
     from kvferry.common.protocol import trails
     from kvferry.router.backends.proxy.resume.trail import Trail
 
-    constants = {name: getattr(trails, name) for name in trails.__all__ if name.isupper() and name != "PATHS"}
+    constants = {name: getattr(trails, name) for name in vars(trails) if name.isupper() and name != "PATHS"}
     offer = trails.Offer("name", ["d:1", "d:2"], 7, is_suspended=True)
     action, trail_id, sent_offer = Trail("id").get_headers(trails.Action.RESUME, offer)[trails.ACTION_HEADER].split(" ", 2)
     return {

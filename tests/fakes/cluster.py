@@ -20,8 +20,6 @@ from kvferry.router.app import Router
 from tests.fakes import https
 from tests.fakes.node import FakeNode
 
-__all__ = ["FakeCluster", "eventually", "serving", "stream_events"]
-
 
 @dataclass
 class FakeCluster:

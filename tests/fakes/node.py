@@ -22,8 +22,6 @@ from kvferry.node import DiskUse, Holding, NodeInfo, NodeStatus, Port, RailUse, 
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Path, PoolCounts, RequestId, Role
 
-__all__ = ["FINGERPRINT", "MODEL", "FakeNode", "Hub", "Script"]
-
 MODEL = "tiny"
 FINGERPRINT = Fingerprint(model="TinyForCausalLM", revision="r1", dtype="float32")
 

@@ -7,8 +7,6 @@ from typing import Any
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers, trainers
 
-__all__ = ["EOS_TEXT", "tiny_tokenizer"]
-
 EOS_TEXT = "<|im_end|>"
 _SPECIAL = ("<|endoftext|>", "<|im_start|>", EOS_TEXT)
 _CORPUS = ["the quick brown fox jumps over the lazy dog", "stop stop stopping END of it", "Größe 你好 世界 🙂🙃 naïve"] * 4

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.common.options import environment_of_children, parse, parse_size, to_arguments
+from kvferry.common.options import environment_of_children, parse, to_arguments
+from kvferry.common.values import parse_size
 from kvferry.config import (
     Bandwidth,
     DaemonConfig,

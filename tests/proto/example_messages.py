@@ -16,12 +16,10 @@ from kvferry.errors import KvferryError, Stage, StaleGrantError, Where
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api, links, shared
-from kvferry.proto.codec.rpc import Wire
+from kvferry.proto.codec.rpc import Rpc, Wire
 from kvferry.transfer.protocol import wire
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
-
-__all__ = ["Kind", "has", "kinds", "plain", "schema"]
 
 LAYOUT = Layout(layers=3, tensors=2, heads=4, head_dim=8, dtype=DType.BFLOAT16, block_tokens=16, blocks=9)
 # Fields whose text or number has to be one of few.
@@ -48,7 +46,7 @@ _SPECIAL: dict[str, Any] = {
     "CommitRequest.keys": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
-_RPCS = [getattr(module, name) for module in (api, links) for name in sorted(module.__all__)]
+_RPCS = [each for module in (api, links) for each in vars(module).values() if isinstance(each, Rpc)]
 _TYPES: dict[int, str] = {number: name.removeprefix("TYPE_").lower() for name, number in FieldDescriptorProto.Type.items()}
 
 

@@ -14,8 +14,6 @@ import pytest
 
 from tests.support.preloading import preload_sidecar
 
-__all__ = ["Host", "railed_hosts", "resources", "two_hosts"]
-
 _MIN_IPV6_MTU = 1280
 
 

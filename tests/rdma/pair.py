@@ -16,8 +16,6 @@ from kvferry.types import RequestId, Role, decode_owner, prefill_owner
 from tests.rdma.hosts import Host
 from tests.support.daemons import Daemon, Worker, directory_server, worker_info
 
-__all__ = ["LAYOUT", "LIMITED", "POOL_BYTES", "SECONDS", "TOKENS", "Pair", "daemons"]
-
 LAYOUT = Layout(layers=4, tensors=2, heads=4, head_dim=32, dtype=DType.FLOAT32, block_tokens=16)
 POOL_BYTES = 4 << 20
 TOKENS = 300

@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 
 from kvferry.errors import KvferryError
-from kvferry.transfer.verbs.connection import Adapter, Queue, QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.connection import Adapter, Queue
 from kvferry.transfer.verbs.device import discover
 from kvferry.transfer.verbs.gid import ports_toward
 from tests.rdma.posting import Window, move

@@ -25,8 +25,6 @@ from tests.transfer.hand_made import COMMAND, MAGIC, Writer
 from tests.transfer.native.native_rig import sealed
 from tests.transfer.transports.target_rig import PATIENCE, Target
 
-__all__ = ["ANSWER", "RANGE", "SCOPE", "WRITE", "RawPeer"]
-
 # commands
 WRITE = 1
 SCOPE = 6

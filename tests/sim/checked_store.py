@@ -13,8 +13,6 @@ from kvferry.transfer.grants import Command, GrantTable
 from kvferry.types import Epoch, GrantId, OwnerId
 from tests.sim.data_net import DataPort, Violation
 
-__all__ = ["CheckedStore", "WatchedGrants", "WatchedPool"]
-
 _READS = {
     BlockPool: {
         "blocks_of",

@@ -22,8 +22,6 @@ from kvferry.proto.codec import rpc
 from tests.sim.faults import Faults
 from tests.sim.loop import Life, Process, SimLoop, current
 
-__all__ = ["TICK", "Channel", "ControlNet"]
-
 TICK = 1e-7
 """What comes later by so much is later: timers of the same moment fire in any order."""
 

@@ -35,8 +35,6 @@ from tests.sim.control_net import TICK
 from tests.sim.faults import Faults
 from tests.sim.loop import Life, Process, SimLoop
 
-__all__ = ["DataNet", "DataPort", "SimLink", "SimTransport", "Violation", "flip_bit"]
-
 Bytes = npt.NDArray[np.uint8]
 
 MOST_BYTES_ON_WAY = 300

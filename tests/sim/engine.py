@@ -20,8 +20,6 @@ from kvferry.workers.reference.sequence import Listener
 from tests.sim.data_net import Violation
 from tests.sim.model import KvMemory, next_token, states
 
-__all__ = ["SimEngine"]
-
 _CHUNK_TOKENS = 8
 _RETRY_SECONDS = 0.05
 

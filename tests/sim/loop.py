@@ -19,8 +19,6 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from tests.support.supervision import raising_loop_errors
 
-__all__ = ["Life", "Process", "SimClock", "SimLoop", "StuckError", "current"]
-
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 

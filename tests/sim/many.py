@@ -11,8 +11,6 @@ from random import SystemRandom
 
 from tests.sim.world import Result, World, plan_of, run
 
-__all__ = ["cores", "find_violation", "new_seeds", "simulate"]
-
 
 def new_seeds(count: int) -> range:
     """Seeds that hardly anybody has tried before."""

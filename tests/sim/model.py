@@ -14,8 +14,6 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.types import BlockId
 
-__all__ = ["VOCABULARY", "KvMemory", "answer", "layout", "next_token", "states"]
-
 VOCABULARY = 50
 _EOS = 0
 _LAYERS = 2

@@ -27,7 +27,8 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.blocks import store as store_module
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.replication import peers as demand
@@ -77,8 +78,6 @@ from tests.sim.data_net import (
 from tests.sim.engine import SimEngine
 from tests.sim.loop import Life, Process, SimClock, SimLoop
 from tests.sim.model import KvMemory
-
-__all__ = ["DIRECTORY", "Checks", "Host", "Place", "run_directory", "run_link", "run_router", "seams"]
 
 DIRECTORY = "directory"
 MODEL = "hashes"

@@ -31,8 +31,6 @@ from kvferry.transfer.grants.arrivals import Arrivals
 from kvferry.transfer.send.credit import Credit
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
-__all__ = ["PLANTED", "planted"]
-
 Patch = tuple[object, str, object]
 
 

@@ -28,8 +28,6 @@ from tests.sim.model import layout
 from tests.sim.nodes import Place
 from tests.sim.world import FINGERPRINTS, Asked, Plan, World, run
 
-__all__ = ["Scenario", "story_of"]
-
 _DASHES = "-" * 8
 _POOL_BLOCKS = 24
 # What a reader wants to see: calls about requests, grants, answers, and what was done to processes.

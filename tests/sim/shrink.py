@@ -8,8 +8,6 @@ from dataclasses import fields, replace
 from tests.sim.faults import NONE, Faults, without
 from tests.sim.world import Plan, Result, run
 
-__all__ = ["replay_line", "shrunk"]
-
 
 def shrunk(result: Result) -> Result:
     """Leave out whatever can be left out, one thing after the other, as long as something is still violated."""

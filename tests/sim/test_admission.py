@@ -12,7 +12,8 @@ import pytest
 from kvferry.common.options import parse
 from kvferry.config import RouterConfig
 from kvferry.errors import OverloadedError
-from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.backends.proxy.request import Call
+from kvferry.router.backends.vllm.request import VllmRequest
 from tests.sim.vllm_world import STEP_SECONDS
 
 _ids = itertools.count()

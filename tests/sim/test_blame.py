@@ -9,9 +9,10 @@ from random import Random
 import pytest
 
 from kvferry.errors import DeadlineExceededError, InvalidRequestError, PeerUnavailableError
-from kvferry.router.admission.controller import Limits
+from kvferry.router.admission.limits import Limits
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.vllm import attempt
-from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.fleet import blame, lag
 from tests.sim.vllm_world import INVALID, simulate
 

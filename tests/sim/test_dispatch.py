@@ -13,9 +13,10 @@ import pytest
 from kvferry.common.protocol.trails import Feature
 from kvferry.router.backends.proxy import attempt as proxy_attempt
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.vllm import attempt
 from kvferry.router.backends.vllm.overlap import Route
-from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
+from kvferry.router.backends.vllm.request import SPLIT_PATHS, VllmRequest
 from tests.sim import vllm_world
 
 MESSAGES = "/v1/messages"

@@ -23,7 +23,8 @@ from kvferry.layout import DType, Layout
 from kvferry.transfer.plan import Plans, extents
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, decode, decode_head
 from kvferry.transfer.send.credit import Credit
-from kvferry.transfer.send.link import IDLE_SECONDS, Handoff, Link
+from kvferry.transfer.send.handoff import Handoff
+from kvferry.transfer.send.link import IDLE_SECONDS, Link
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 from tests.fakes.transport import FakePeer, FakeTransport, Faults

@@ -9,7 +9,7 @@ import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.errors import ChecksumMismatchError
-from kvferry.router.fleet.registry import PairState
+from kvferry.router.fleet.records import PairState
 from kvferry.types import Role, Verify
 from tests.sim.faults import NONE
 from tests.sim.model import layout

@@ -36,7 +36,8 @@ from kvferry.transfer.integrity.checksums import checksummed
 from kvferry.transfer.plan import Plans, plan
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, decode, decode_head
 from kvferry.transfer.send.credit import Credit
-from kvferry.transfer.send.link import Handoff, Link
+from kvferry.transfer.send.handoff import Handoff
+from kvferry.transfer.send.link import Link
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Path, RequestId
 from tests.fakes.transport import FakePeer, FakeTransport, Faults
 

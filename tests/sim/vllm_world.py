@@ -15,8 +15,9 @@ from kvferry.errors import PeerUnavailableError, Where
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.api.exchange import get_idle_seconds
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.cluster import Cluster
 from tests.fakes.vllm import format_metrics
 from tests.sim.loop import SimClock, SimLoop

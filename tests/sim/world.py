@@ -23,7 +23,7 @@ from kvferry.layout import DType
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.fleet.registry import PairState
+from kvferry.router.fleet.records import PairState
 from kvferry.types import Role
 from tests.sim.channels import ChannelNet
 from tests.sim.control_net import ControlNet
@@ -33,8 +33,6 @@ from tests.sim.handoff.sockets import SocketLoop
 from tests.sim.loop import Life, Process, SimClock, StuckError, current
 from tests.sim.model import answer, layout
 from tests.sim.nodes import MODEL, Host, Place, run_directory, run_router, seams
-
-__all__ = ["FINGERPRINTS", "Asked", "Plan", "Result", "World", "plan_of", "run"]
 
 FINGERPRINTS = tuple(Fingerprint("hashes", revision, "float16") for revision in "12")
 _LATE_SECONDS = 1.0

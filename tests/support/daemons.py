@@ -42,24 +42,6 @@ from kvferry.workers.attachment import attach_memory
 from tests.support.credentials import join_local_fleet
 from tests.support.preloading import preload_sidecar
 
-__all__ = [
-    "FINGERPRINT",
-    "LAYOUT",
-    "ROOT",
-    "Control",
-    "Daemon",
-    "LocalDaemon",
-    "Pair",
-    "Worker",
-    "all_free",
-    "directory_server",
-    "eventually",
-    "is_alive",
-    "processes",
-    "worker_info",
-    "workers_listed",
-]
-
 T = TypeVar("T")
 
 LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4)

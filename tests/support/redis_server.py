@@ -6,8 +6,6 @@ import signal
 import subprocess
 from pathlib import Path
 
-__all__ = ["RedisServer"]
-
 
 class RedisServer:
     """A redis-server on a unix socket that keeps nothing: after :meth:`kill` and :meth:`start` it is empty."""

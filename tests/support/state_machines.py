@@ -21,8 +21,6 @@ from kvferry.transfer.grants import table as grants
 from kvferry.transfer.send import peer_links, session
 from kvferry.workers.reference import sequence
 
-__all__ = ["PAGE", "page"]
-
 PAGE = Path(__file__).parents[2] / "docs" / "design/state-machines.md"
 
 _Edge = tuple[Enum, str, Enum]

@@ -38,23 +38,6 @@ if TYPE_CHECKING:
 
     from transformers import PretrainedConfig, PreTrainedModel
 
-__all__ = [
-    "EOS",
-    "KV_HEADS",
-    "VOCAB_SIZE",
-    "add_tool_calls",
-    "tiny_deepseek",
-    "tiny_eagle",
-    "tiny_eagle3",
-    "tiny_gemma3",
-    "tiny_gpt_oss",
-    "tiny_llama",
-    "tiny_mimo",
-    "tiny_mistral",
-    "tiny_qwen3",
-    "tiny_qwen3_5",
-]
-
 _SPECIAL = ("<|endoftext|>", "<|im_start|>", "<|im_end|>", "<|pad|>")
 _BYTES = sorted(pre_tokenizers.ByteLevel.alphabet())
 

@@ -9,8 +9,6 @@ from collections.abc import Callable
 
 from kvferry.transfer.protocol.sockets import hang_up
 
-__all__ = ["CutProxy"]
-
 _NOTICE_SECONDS = 0.05
 
 

@@ -7,8 +7,6 @@ from ipaddress import IPv4Address
 from kvferry.transfer.verbs.device import Port, discover
 from kvferry.types import Path
 
-__all__ = ["ADDRESS", "FAR_HOST", "PORTS", "RDMA"]
-
 PORTS: tuple[Port, ...] = tuple(port for port in discover() if port.active and not port.iwarp)
 _ADDRESSES = sorted(gid.address for port in PORTS for gid in port.gids if isinstance(gid.address, IPv4Address))
 

@@ -29,7 +29,7 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.integrity.checksummer import Checksummer
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import allowed_ports

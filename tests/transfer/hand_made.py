@@ -28,8 +28,6 @@ from kvferry.types import Path
 from tests.transfer.native.native_rig import sealed, with_digest
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, PATIENCE, SharedArena, Target, address
 
-__all__ = ["WHOLE", "Writer", "command", "eventually", "landed", "open_descriptors", "refused", "works"]
-
 WHOLE = PagesReady(0, 3, 0, 16)
 COMMAND = struct.Struct("<IBBHQIIQII16sIIQ")
 MAGIC = 0x3142564B

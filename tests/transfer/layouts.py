@@ -11,8 +11,6 @@ from kvferry.handoff import PagesReady
 from kvferry.layout import Axis, DType, Kind, Layout
 from kvferry.types import BlockId
 
-__all__ = ["AXES", "Side", "any_layouts", "byte_offsets", "cells", "layouts", "sides", "spans"]
-
 AXES = (Axis.LAYER, Axis.TENSOR, Axis.BLOCK, Axis.TOKEN, Axis.HEAD)
 
 

@@ -7,8 +7,6 @@ import gc
 import sys
 from pathlib import Path
 
-__all__ = ["held_bytes"]
-
 _BLOCK_BYTES = 100  # of a small object of Python, on average; for large ones it asks the C library
 
 

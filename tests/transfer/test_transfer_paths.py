@@ -43,12 +43,12 @@ from kvferry.handoff import Grant, HandoffReport, PagesReady
 from kvferry.launch.cluster import free_port
 from kvferry.layout import CROSS_LAYER, NHD, DType, Layout
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES
 from kvferry.transfer.transports.reconnecting_link import RESUME_SECONDS
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import Adapters
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import IPAddress, Port
 from kvferry.types import BlockId, Epoch, Path
 from tests.transfer.cut_proxy import CutProxy

@@ -18,7 +18,7 @@ from kvferry.layout import CROSS_LAYER, HND
 from kvferry.transfer.grants import GrantState, writable
 from kvferry.transfer.integrity import checksummer
 from kvferry.transfer.protocol.wire import Hello
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.types import BlockId, Path
 from tests.transfer.cut_proxy import CutProxy

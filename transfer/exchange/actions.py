@@ -15,8 +15,6 @@ from kvferry.transfer.exchange.messages import Action, Kind, Request, Returned
 from kvferry.transfer.exchange.reading import make_refusal
 from kvferry.types import RequestId
 
-__all__ = ["AwaitStart", "Decline", "Finish", "Notify", "Renew", "Return", "Send", "Wait", "Watch", "read_action"]
-
 
 class Send(Struct, frozen=True):
     """A decode rank's request that the prefill side send it KV. ``ticket`` has its address and destination blocks."""

@@ -23,8 +23,6 @@ from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.authentication import Cipher
 from kvferry.transfer.protocol.wire import error_fields, read_error
 
-__all__ = ["SOCKET_NAME", "Channel", "Watchdog", "encode_frames", "read_hello"]
-
 log = logging.getLogger(__name__)
 
 SOCKET_NAME = "offers.sock"

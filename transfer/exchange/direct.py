@@ -19,8 +19,6 @@ from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import DevicePath, Path
 
-__all__ = ["find_obstacle", "is_path_failure", "make_path_error", "make_pattern_offer", "read_layout"]
-
 _MAX_PATTERN_BLOCKS = 4096
 _MAX_LAYOUTS = 1024
 

@@ -39,8 +39,6 @@ from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.exchange.unfinished import announces_more
 from kvferry.types import DevicePath, NodeAddress, Path, RequestId
 
-__all__ = ["DataPlane", "Exchange", "OnPushed", "Push", "RankPort", "Run"]
-
 log = logging.getLogger(__name__)
 
 _FOR_FILLS = (Fill, Cancel)

@@ -35,21 +35,6 @@ from kvferry.transfer.exchange.unfinished import Unfinished
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import DevicePath
 
-__all__ = [
-    "TRANSITIONS",
-    "Answered",
-    "CancelCall",
-    "Command",
-    "FillEvent",
-    "FillState",
-    "FillTable",
-    "GrantEnded",
-    "GrantOpened",
-    "OpenGrant",
-    "RevokeGrant",
-    "StartCall",
-]
-
 _MAX_FILLS = 4096
 # The prefill sidecar can explain a timeout better than the decode sidecar, so it gets this much longer to answer.
 _GRACE_SECONDS = 2.0

@@ -14,8 +14,6 @@ from kvferry.transfer.exchange.messages import Kind, Offer, Request
 from kvferry.transfer.exchange.reading import WHERE, make_ended_error, make_refusal
 from kvferry.types import RequestId
 
-__all__ = ["POLICIES", "Policy", "make_receiver_error"]
-
 
 class Policy(Protocol):
     """The hand-off rules for one kind of engine: vLLM, or a user of kvferry's Python ``Client``.

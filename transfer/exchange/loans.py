@@ -23,8 +23,6 @@ from kvferry.transfer.exchange.sends import StartPush
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.types import DevicePath, Epoch, GrantId, Path, RequestId
 
-__all__ = ["NO_GRANT", "Loans"]
-
 NO_GRANT = Grant(GrantId(0), Epoch(0), RequestId(""), (), 0, 0)
 
 _OnEnd = Callable[[HandoffReport | None, KvferryError | None], None]

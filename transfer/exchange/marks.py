@@ -15,8 +15,6 @@ import os
 
 from kvferry.common.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
 
-__all__ = ["Marks"]
-
 _NUM_ENTRIES = 4096
 _NUM_BYTES = 8 * _NUM_ENTRIES
 

@@ -23,47 +23,6 @@ from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.types import DevicePath, RequestId
 
-__all__ = [
-    "MAX_BLOCKS",
-    "MAX_DETAIL",
-    "MAX_NAME",
-    "Action",
-    "Answer",
-    "Arrived",
-    "Call",
-    "Cancel",
-    "Drained",
-    "Expect",
-    "Expected",
-    "Exposed",
-    "Fill",
-    "FromRank",
-    "HeldLoad",
-    "Hello",
-    "Holds",
-    "Kind",
-    "Layers",
-    "Loan",
-    "Message",
-    "Offer",
-    "PageState",
-    "Pages",
-    "Ping",
-    "Released",
-    "Reply",
-    "Request",
-    "Resident",
-    "Returned",
-    "Stage",
-    "Staged",
-    "Submit",
-    "ToRank",
-    "Unstage",
-    "Watched",
-    "Withdraw",
-    "WithdrawName",
-]
-
 MAX_BLOCKS = 1 << 22
 MAX_NAME = 1024
 """The maximum length of a hand-off name that a client supplies. On the wire, escapes and suffixes may make it longer."""

@@ -12,8 +12,6 @@ from kvferry.transfer.exchange.messages import Expected
 from kvferry.transfer.exchange.reading import make_ended_error
 from kvferry.types import RequestId
 
-__all__ = ["Names"]
-
 _MAX_NAMES = 4096
 
 

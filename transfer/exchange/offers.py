@@ -46,8 +46,6 @@ from kvferry.transfer.exchange.serving.requests import MAX_REQUESTS, OpenRequest
 from kvferry.transfer.exchange.serving.staging import StagingJobs
 from kvferry.types import DevicePath, NodeAddress, RequestId
 
-__all__ = ["OfferTable"]
-
 
 class OfferTable:
     """Tracks the prompts whose KV the prefill rank at ``address`` can send (its offers), and the requests for them.

@@ -8,8 +8,6 @@ from kvferry.errors import ProtocolError
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, Pages, PageState, Resident
 from kvferry.transfer.exchange.reading import WHERE, Run
 
-__all__ = ["PageTable"]
-
 _UNKNOWN = bytes([PageState.UNKNOWN])
 _ON_DEMAND = bytes([PageState.ON_DEMAND])
 _ADDRESSED = (PageState.READY, PageState.COMPUTING, PageState.ON_DEVICE)

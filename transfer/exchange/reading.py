@@ -20,8 +20,6 @@ from kvferry.handoff import Ticket
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, Offer, Request
 from kvferry.types import RequestId
 
-__all__ = ["WHERE", "Reading", "Run", "locate", "make_ended_error", "make_length_error", "make_refusal"]
-
 # Decode ranks compare these two causes, so do not reword them.
 _RELEASED = "it was never computed here, or has been released"
 _INTERRUPTED = "its prefill was preempted or aborted"

@@ -17,21 +17,6 @@ from kvferry.keys import Namespace
 from kvferry.transfer.exchange.messages import Answer, ToRank
 from kvferry.types import BlockId, DevicePath, RequestId
 
-__all__ = [
-    "TRANSITIONS",
-    "AbortPush",
-    "Cancelled",
-    "Command",
-    "FeedPush",
-    "PushEnded",
-    "Record",
-    "Respond",
-    "SendEvent",
-    "SendState",
-    "StartPush",
-    "Tick",
-]
-
 
 class SendState(IntEnum):
     """The state of one request on the prefill sidecar."""

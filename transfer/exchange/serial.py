@@ -7,8 +7,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["Serial"]
-
 
 class Serial:
     """Runs a state machine's event handlers (steps) under one lock.

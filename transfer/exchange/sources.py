@@ -16,8 +16,6 @@ from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.exchange.reading import WHERE, Reading, Run
 
-__all__ = ["Source", "choose_resident", "choose_source"]
-
 
 class Source(Struct, frozen=True):
     """Where the prefill sidecar can read the next part of the KV that a decode rank has requested.

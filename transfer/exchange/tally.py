@@ -9,8 +9,6 @@ from msgspec import Struct, field
 
 from kvferry.handoff import HandoffReport
 
-__all__ = ["Tally", "sum_reports"]
-
 
 class Tally(Struct):
     """Statistics of the transfers that send one prompt's KV to one decode rank.

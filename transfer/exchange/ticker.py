@@ -7,8 +7,6 @@ from collections.abc import Callable
 
 from kvferry.common.supervisor import surviving
 
-__all__ = ["Ticker"]
-
 _TICK_SECONDS = 0.25
 
 

@@ -9,8 +9,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-__all__ = ["Cause", "Counts", "Diagnosis", "Signal", "classify"]
-
 
 class Signal(Enum):
     """A network health counter, under a name that is the same for all NIC drivers. The enum values are used as metric labels."""

@@ -10,8 +10,6 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-__all__ = ["Dcb", "list_addresses", "parse_dcb", "read_carrier_changes", "read_dcb", "read_rdma_counters"]
-
 # These structures and constants are from linux/netlink.h, rtnetlink.h, if_addr.h, if_link.h and dcbnl.h.
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")

@@ -10,8 +10,6 @@ from pathlib import Path
 from kvferry.transfer.fabric import netlink
 from kvferry.transfer.fabric.diagnosis import Signal
 
-__all__ = ["PortCounters", "open_counters", "shows_counters"]
-
 Reader = Callable[[str], int | None]
 
 _GROUPS = ("hw_counters", "counters")

@@ -17,8 +17,6 @@ from typing import NamedTuple
 
 from kvferry.transfer.fabric.diagnosis import Signal
 
-__all__ = ["TcpConnections", "TcpSample"]
-
 _LIBC = ctypes.CDLL(None)
 # A connection counts as queueing only if its round-trip time exceeds twice its minimum by this margin. Delayed ACKs and
 # scheduling add about this much even on an idle network.

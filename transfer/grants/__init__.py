@@ -7,7 +7,7 @@ Read ``table`` first. It tracks every grant of a pool, ``states`` has the transi
 pages and checksums that its writers have delivered.
 """
 
-from kvferry.transfer.grants.table import (
+from kvferry.transfer.grants.states import (
     TRANSITIONS,
     CheckPages,
     CloseWindow,
@@ -17,11 +17,9 @@ from kvferry.transfer.grants.table import (
     FreeBlocks,
     GrantEvent,
     GrantState,
-    GrantTable,
     OpenWindow,
-    find_writable_planes,
-    writable,
 )
+from kvferry.transfer.grants.table import GrantTable, find_writable_planes, writable
 
 __all__ = [
     "TRANSITIONS",

@@ -23,8 +23,6 @@ from kvferry.transfer.invariants import hold_true
 from kvferry.transfer.plan import Overlap, find_overlap, require_span, span_bytes
 from kvferry.types import Path
 
-__all__ = ["Arrivals"]
-
 _NOWHERE = Where()
 
 

@@ -11,19 +11,6 @@ from kvferry.handoff import Grant
 from kvferry.layout import Layout
 from kvferry.types import OwnerId
 
-__all__ = [
-    "TRANSITIONS",
-    "CheckPages",
-    "CloseWindow",
-    "Command",
-    "Completed",
-    "Failed",
-    "FreeBlocks",
-    "GrantEvent",
-    "GrantState",
-    "OpenWindow",
-]
-
 
 class GrantState(Enum):
     """Lifecycle state of a grant, a sender's permission to write some blocks. :mod:`.table` describes each state."""

@@ -57,22 +57,6 @@ from kvferry.transfer.plan import Extents, find_overlap, find_planes, shorten_pr
 from kvferry.transfer.runs import Planes
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
-__all__ = [
-    "TRANSITIONS",
-    "CheckPages",
-    "CloseWindow",
-    "Command",
-    "Completed",
-    "Failed",
-    "FreeBlocks",
-    "GrantEvent",
-    "GrantState",
-    "GrantTable",
-    "OpenWindow",
-    "find_writable_planes",
-    "writable",
-]
-
 
 def writable(layout: Layout, grant: Grant) -> Extents:
     """Return the byte ranges of the receiver's pool that the sender of the incoming transfer ``grant`` may write.

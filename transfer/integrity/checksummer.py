@@ -34,8 +34,6 @@ from kvferry.transfer.integrity.checksums import (
 from kvferry.transfer.plan import Blocks, find_overlap
 from kvferry.transfer.regions import Bytes, Regions
 
-__all__ = ["Checks", "ChecksumCallback", "Checksummer", "RunningChecksums", "begin_checksums"]
-
 log = logging.getLogger(__name__)
 
 # Up to this many bytes are hashed on the calling thread, because waking another thread would take about as long.

@@ -23,22 +23,6 @@ from kvferry.transfer.plan import Blocks, Offsets, Plans
 from kvferry.transfer.runs import joined_runs
 from kvferry.types import BlockId, Epoch, GrantId, Path, RequestId, Verify
 
-__all__ = [
-    "CHECKSUM_EVERY",
-    "MAX_CHECKSUMS",
-    "PlacedChecksums",
-    "Summed",
-    "checked_blocks",
-    "checksummed",
-    "count_ordered_layers",
-    "differing",
-    "find_whole_blocks",
-    "is_needless_sample",
-    "narrow_target",
-    "plan_first_block",
-    "without_checksums",
-]
-
 # Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
 # block slows it by about 15%.
 CHECKSUM_EVERY = {Verify.OFF: 0, Verify.SAMPLED: 64, Verify.FULL: 1}

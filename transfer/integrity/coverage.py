@@ -9,8 +9,6 @@ from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.transfer.invariants import hold_true
 
-__all__ = ["Coverage"]
-
 Bounds = tuple[int, ...]
 """Disjoint, non-adjacent token intervals, flattened in ascending order: start, end, start, end, ..."""
 

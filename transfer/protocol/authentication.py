@@ -31,8 +31,6 @@ from kvferry.transfer.protocol.sockets import receive_into, send_all
 from kvferry.transfer.protocol.steps import Steps, Wait, run_blocking
 from kvferry.transfer.protocol.wire import error_fields, read_error, validate
 
-__all__ = ["MIXED_HINT", "Cipher", "authenticate_client", "authenticate_client_in_steps", "authenticate_server"]
-
 T = TypeVar("T")
 
 MIXED_HINT = "Give both sides the fleet's KVFERRY_TOKEN or --mtls-dir or, on a trusted network, KVFERRY_INSECURE=1."

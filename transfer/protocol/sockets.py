@@ -16,22 +16,6 @@ from collections.abc import Iterable, Sequence
 from kvferry.errors import ProtocolError
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Frame, decode, decode_head
 
-__all__ = [
-    "FRAME_SECONDS",
-    "close_all",
-    "discard",
-    "discard_some",
-    "hang_up",
-    "limit_sends",
-    "parse_host_port",
-    "read_frame",
-    "read_frame_with_descriptors",
-    "receive_into",
-    "send_all",
-    "send_with_descriptors",
-    "set_options",
-]
-
 FRAME_SECONDS = 10.0
 """Time allowed for the rest of a frame to arrive after its first byte. The connection is dropped on a timeout."""
 

@@ -17,8 +17,6 @@ from typing import NamedTuple, TypeVar
 from kvferry.errors import KvferryError
 from kvferry.transfer.protocol.wire import HEAD_BYTES, decode_head
 
-__all__ = ["Steps", "Wait", "run_blocking", "wait_for_frame"]
-
 T = TypeVar("T")
 
 _COUNT = struct.Struct("i")

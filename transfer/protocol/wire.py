@@ -55,32 +55,6 @@ from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums
 from kvferry.transfer.verbs.address import MAX_ADDRESSES, MAX_TRIALS, PortAddress, PortGid, QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 
-__all__ = [
-    "HEAD_BYTES",
-    "MAX_REGIONS",
-    "VERSION",
-    "Checksums",
-    "Fail",
-    "Frame",
-    "Hello",
-    "Identity",
-    "RailInfo",
-    "Refuse",
-    "RegionInfo",
-    "RegionKind",
-    "StartTls",
-    "Welcome",
-    "decode",
-    "decode_head",
-    "encode",
-    "encode_checksums",
-    "error_fields",
-    "make_device_address",
-    "name_target",
-    "read_error",
-    "read_queue",
-]
-
 MAX_REGIONS = 64
 """Maximum number of registered memory regions per endpoint.
 

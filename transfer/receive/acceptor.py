@@ -20,9 +20,6 @@ from kvferry.common.supervisor import restarting, surviving
 from kvferry.transfer.protocol.steps import Steps, Wait
 from kvferry.transfer.setup_threads import INBOUND
 
-__all__ = ["ACCEPTOR"]
-
-
 T = TypeVar("T")
 
 _SWEEP_SECONDS = 0.1

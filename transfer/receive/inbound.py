@@ -50,12 +50,10 @@ from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, RailInf
 from kvferry.transfer.receive.surveys import serve_survey
 from kvferry.transfer.regions import Memory, Regions, peer_memories
 from kvferry.transfer.transports.shm import peer_process
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.served import ServedRail
 from kvferry.transfer.verbs.way import list_rails_to_end
 from kvferry.types import Path, Verify
-
-__all__ = ["InboundHandshake", "Peer", "Peers"]
 
 log = logging.getLogger(__name__)
 

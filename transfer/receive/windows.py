@@ -14,8 +14,6 @@ from kvferry.transfer import native
 from kvferry.transfer.grants import find_writable_planes
 from kvferry.transfer.runs import Offsets
 
-__all__ = ["WindowOpener", "Windows", "open_window"]
-
 
 class Windows(Protocol):
     """The native endpoint's interface for opening and closing byte ranges to peers' writes. Neither method may block."""

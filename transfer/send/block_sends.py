@@ -32,8 +32,6 @@ from kvferry.transfer.send.transmitter import TAG
 from kvferry.transfer.transport import Batch, Completion, Op, Scope, TrafficClass
 from kvferry.types import BlockId, NodeAddress
 
-__all__ = ["BlockPlanner", "BlockSend"]
-
 _INT64 = np.dtype(np.int64)
 _OK = Status.OK
 _HANDOFF = TrafficClass.HANDOFF

@@ -35,8 +35,6 @@ from kvferry.transfer.protocol.sockets import (
 from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, Refuse, StartTls, Welcome, encode, name_target
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 
-__all__ = ["OtherNodeError", "dial", "greet", "placed", "reached", "unreached"]
-
 
 class OtherNodeError(PeerUnavailableError):
     """A different node is listening at the peer's address."""

@@ -12,8 +12,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-__all__ = ["Credit"]
-
 
 class Credit:
     """A thread-safe budget of ``most`` bytes in flight that all outgoing links share. Each may exceed it by one write."""

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
-__all__ = ["Announcement", "Kind", "announcements"]
-
 _RECORD = struct.Struct("<QIIIIII")
 
 

@@ -15,8 +15,6 @@ from typing import Generic, TypeVar
 
 from kvferry.keys import Namespace, get_tenant
 
-__all__ = ["FairQueue"]
-
 T = TypeVar("T")
 
 

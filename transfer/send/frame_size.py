@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from kvferry.transfer.send.session import FRAME_BYTES
 
-__all__ = ["MAX_SCALE", "FrameSizer", "choose_oversize"]
-
 MAX_SCALE = 64
 
 _FRAME_SECONDS = 0.004

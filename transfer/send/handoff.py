@@ -15,8 +15,6 @@ from kvferry.transfer.send.session import Session
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
 
-__all__ = ["Handoff", "OnEnd", "StartChecksums"]
-
 StartChecksums = Callable[[ChecksumCallback], None]
 """A function that starts computing the KV checksums that the receiver has requested, and passes them to a callback."""
 

@@ -41,8 +41,6 @@ from kvferry.transfer.send.session import Session, SessionState
 from kvferry.transfer.transport import TrafficClass, TransportLink, error_of
 from kvferry.types import BlockId, NodeAddress, Path
 
-__all__ = ["IDLE_SECONDS", "Handoff", "Link", "OnEnd"]
-
 IDLE_SECONDS = 600.0
 """Idle time after which a link is closed, to release the queue pairs or sockets on both sides."""
 

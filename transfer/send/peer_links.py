@@ -16,8 +16,6 @@ from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, St
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import NodeAddress
 
-__all__ = ["TRANSITIONS", "Chance", "LinkState", "PeerLinks"]
-
 _INITIAL_BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_SECONDS = 2.0
 # An unreachable peer is forgotten this long after its backoff ends, because most such peer processes never return.

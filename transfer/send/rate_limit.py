@@ -8,8 +8,6 @@ from __future__ import annotations
 import math
 import threading
 
-__all__ = ["Pacer", "RateLimiter"]
-
 _FRAME_SECONDS = 0.002
 _MIN_FRAME_BYTES = 64 << 10
 # The token bucket saves up at most this many seconds of unused bandwidth, so that a sender that wakes up late can catch up.

@@ -19,8 +19,6 @@ from kvferry.transfer.send.fair_queue import FairQueue
 from kvferry.transfer.send.session import BACKGROUND_FRAME_BYTES, FRAME_BYTES
 from kvferry.transfer.transport import TrafficClass
 
-__all__ = ["TrafficScheduler", "frame_bytes"]
-
 T = TypeVar("T")
 
 # Bounds the backlog that a new hand-off waits behind. Under CPU load, 8 MiB lets the TCP streams or the peer's copy thread run

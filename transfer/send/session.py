@@ -21,8 +21,6 @@ from kvferry.transfer.invariants import hold_true
 from kvferry.transfer.plan import cut_blocks, find_overlap, require_span, span_bytes, split
 from kvferry.types import NodeAddress, Path
 
-__all__ = ["BACKGROUND_FRAME_BYTES", "FRAME_BYTES", "MAX_WAITING_FRAMES", "TRANSITIONS", "Session", "SessionState"]
-
 FRAME_BYTES = 4 << 20
 """The initial size limit of a frame, which is one of the writes into which a hand-off is split. Fast links raise the limit."""
 

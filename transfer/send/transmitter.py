@@ -22,8 +22,6 @@ from kvferry.transfer.send.scheduler import TrafficScheduler, frame_bytes
 from kvferry.transfer.send.session import FRAME_BYTES
 from kvferry.transfer.transport import Batch, Op, Scope, TrafficClass, TransportLink
 
-__all__ = ["TAG", "Transmitter"]
-
 TAG = struct.Struct("<4I")
 """The format of a frame's tag, which tells the receiver the layers and tokens in it. It has the fields of ``PagesReady``."""
 

@@ -16,11 +16,6 @@ from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Batch, Completion
 
-__all__ = [
-    "NativeLink",
-    "NativeTransport",
-]
-
 
 class NativeTransport:
     """Base class for transports that use the native endpoint of ``regions``. The caller keeps ownership of ``regions``."""

@@ -14,8 +14,6 @@ from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
 from kvferry.transfer.transports.verbs import RdmaTransport
 from kvferry.types import Path
 
-__all__ = ["transports"]
-
 log = logging.getLogger(__name__)
 
 _POOL_REGION = 0

@@ -25,8 +25,6 @@ from kvferry.transfer.transport import Completion
 from kvferry.transfer.transports.native_link import NativeLink
 from kvferry.types import NodeAddress, Path
 
-__all__ = ["RESUME_SECONDS", "ReconnectingLink", "redial_pause"]
-
 log = logging.getLogger(__name__)
 
 RESUME_SECONDS = 0.5

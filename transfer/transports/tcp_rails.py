@@ -21,8 +21,6 @@ from collections.abc import Collection, Sequence
 
 from kvferry.common.protocol.links import AvoidedRail
 
-__all__ = ["LinkSources", "TcpRails"]
-
 _POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
 _MAX_STREAMS = 256
 

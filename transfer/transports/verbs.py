@@ -36,14 +36,15 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.send.connect import dial, greet, reached, unreached
 from kvferry.transfer.transports.native_link import NativeTransport
 from kvferry.transfer.transports.verbs_link import RdmaLink
-from kvferry.transfer.verbs.adapters import Way, Ways
-from kvferry.transfer.verbs.address import PortGid
-from kvferry.transfer.verbs.connection import Queue, QueueAddress, sending_queue
+from kvferry.transfer.verbs.adapters import Ways
+from kvferry.transfer.verbs.address import PortGid, QueueAddress
+from kvferry.transfer.verbs.connection import Queue, sending_queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port
 from kvferry.transfer.verbs.failover import Detour
 from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
 from kvferry.transfer.verbs.routes.search import RouteSearch
 from kvferry.transfer.verbs.served import SLOT_BYTES
+from kvferry.transfer.verbs.way import Way
 from kvferry.types import NodeAddress, Path
 
 __all__ = ["RdmaLink", "RdmaTransport"]

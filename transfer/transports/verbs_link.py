@@ -23,9 +23,9 @@ from kvferry.transfer.send.connect import unreached
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.transfer.transport import Completion
 from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
-from kvferry.transfer.verbs.adapters import Way, Ways
-from kvferry.transfer.verbs.address import PortGid
-from kvferry.transfer.verbs.connection import Queue, QueueAddress
+from kvferry.transfer.verbs.adapters import Ways
+from kvferry.transfer.verbs.address import PortGid, QueueAddress
+from kvferry.transfer.verbs.connection import Queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port
 from kvferry.transfer.verbs.failover import Detour, PortPair, choose_detour, is_superseded
 from kvferry.transfer.verbs.faults import WorkStatus, work_error
@@ -35,7 +35,7 @@ from kvferry.transfer.verbs.port_uses import PortUses, Route
 from kvferry.transfer.verbs.routes.search import RouteSearch, Source
 from kvferry.transfer.verbs.selection import rank_route, shuffle_key
 from kvferry.transfer.verbs.steering import Steering
-from kvferry.transfer.verbs.way import Condition, list_rails_to_end
+from kvferry.transfer.verbs.way import Condition, Way, list_rails_to_end
 from kvferry.types import NodeAddress, Path
 
 log = logging.getLogger(__name__)

@@ -22,9 +22,9 @@ from kvferry.config import PathPolicy
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.verbs.address import MAX_ADDRESSES, PortAddress, PortGid
+from kvferry.transfer.verbs.address import MAX_ADDRESSES, PortAddress, PortGid, QueueAddress
 from kvferry.transfer.verbs.binding import choose_binding
-from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue
+from kvferry.transfer.verbs.connection import Adapter, count_rails, sending_queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port, discover
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
 from kvferry.transfer.verbs.efa import has_only_efa
@@ -41,8 +41,6 @@ from kvferry.transfer.verbs.selection import choose_inbound, list_expected_ports
 from kvferry.transfer.verbs.steering import Steering
 from kvferry.transfer.verbs.way import Registered, Way
 from kvferry.types import Path
-
-__all__ = ["Adapters", "Registered", "Way", "Ways", "allowed_ports", "find_expected_ports"]
 
 log = logging.getLogger(__name__)
 

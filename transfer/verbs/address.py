@@ -10,8 +10,6 @@ from msgspec import Meta
 
 from kvferry.transfer.verbs.device import IPAddress, LinkLayer
 
-__all__ = ["QueueAddress"]
-
 MAX_ADDRESSES = 128
 """The maximum number of RDMA addresses that a handshake lists."""
 MAX_TRIALS = 128

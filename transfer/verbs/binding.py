@@ -16,8 +16,6 @@ from typing import Any
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.libibverbs import abi, objects
 
-__all__ = ["choose_binding", "load"]
-
 _FOLDERS = (
     "/usr/lib/python3/dist-packages",  # Debian and Ubuntu install pyverbs here.
     f"/usr/lib64/python3.{sys.version_info.minor}/site-packages",  # Fedora, RHEL and SUSE install system packages here.

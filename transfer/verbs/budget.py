@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["most_rails"]
-
 
 def most_rails(limit: int, others: int, links: int) -> int:
     """Return how many queue pairs (rails) one peer connection (link) may have on an RDMA device. The result is at least 1.

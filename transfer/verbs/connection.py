@@ -34,8 +34,6 @@ from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.transfer.verbs.providers import require_provider
 from kvferry.types import Path
 
-__all__ = ["SEND_DEPTH", "Adapter", "Capacity", "Queue", "QueueAddress", "count_rails", "sending_queue"]
-
 log = logging.getLogger(__name__)
 
 _MAX_SGE = 4

@@ -15,18 +15,6 @@ from pathlib import Path
 
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 
-__all__ = [
-    "Gid",
-    "GidKind",
-    "IPAddress",
-    "Limits",
-    "LinkLayer",
-    "PciLocation",
-    "Port",
-    "discover",
-    "locate_pci_device",
-]
-
 IPAddress = IPv4Address | IPv6Address
 IPNetwork = IPv4Network | IPv6Network
 

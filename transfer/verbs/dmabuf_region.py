@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from kvferry.transfer.verbs.connection import Adapter
 
-__all__ = ["DmaBuf", "DmaBufRegion", "Piece"]
-
 Piece = tuple[int, int, int, int]
 """A contiguous part of a region: (offset in the region, size, index of its dma-buf, offset in that dma-buf's memory)."""
 

@@ -23,8 +23,6 @@ from kvferry.errors import (
 )
 from kvferry.types import Path
 
-__all__ = ["WorkStatus", "set_up_error", "translate_errors", "work_error"]
-
 
 class WorkStatus(IntEnum):
     """The status of a work completion (``enum ibv_wc_status``)."""

@@ -9,8 +9,6 @@ from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import Gid, GidKind, IPAddress, LinkLayer, Port
 from kvferry.transfer.verbs.efa import EFA_ADVICE, EFA_CAUSE, is_efa
 
-__all__ = ["choose_gid", "find_routes", "ports_toward", "require_supported"]
-
 
 def require_supported(port: Port) -> None:
     """Raise ConfigError if the port's type, or its lack of the configured GID, rules it out."""

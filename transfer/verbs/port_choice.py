@@ -11,8 +11,6 @@ from kvferry.common.backoff import compute_delay
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port
 from kvferry.transfer.verbs.selection import Tier
 
-__all__ = ["PortChoice"]
-
 _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
 _MAX_PROVEN_BACKOFF_SECONDS = 15.0

@@ -11,8 +11,6 @@ from msgspec import Struct
 from kvferry.node import RailUse
 from kvferry.transfer.verbs.device import Port
 
-__all__ = ["PortUses", "Route"]
-
 Route = tuple[str, str, str]
 """The RDMA path for which statistics are kept: (peer's node name, local NIC port, peer's NIC port or "" if unknown)."""
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import Port
 
-__all__ = ["require_provider"]
-
 _CONFIG_DIR = Path("/etc/libibverbs.d")
 _MIN_VERSION = 44  # This is the oldest rdma-core release that is tested.
 # Maps a PCI device's kernel driver to its libibverbs provider, and to the first supported rdma-core release that has it.

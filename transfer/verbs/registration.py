@@ -18,8 +18,6 @@ from kvferry.transfer.verbs.constants import IBV_ACCESS_LOCAL_WRITE
 from kvferry.transfer.verbs.libibverbs import objects
 from kvferry.transfer.verbs.libibverbs.abi import IbvMr, load_library
 
-__all__ = ["register_dma_buf", "register_memory"]
-
 _FIELDS = range(5, 8)
 """The offsets, in pointer-sized words, at which a pyverbs MR object may keep its ``ibv_mr`` pointer.
 

@@ -14,8 +14,6 @@ from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, PciLocation, Port
 from kvferry.transfer.verbs.gid import find_routes, is_likely, ports_toward, rank_gids
 
-__all__ = ["Tier", "choose_inbound", "list_expected_ports", "rank_route", "select_ports", "shuffle_key"]
-
 _ASSIGNED_DISTANCE = -100
 """The GPU-to-port distance that is used for a port which the operator has assigned to that GPU.
 

@@ -9,13 +9,11 @@ import numpy as np
 
 from kvferry.errors import CancelledByCallerError, ConfigError, PeerError
 from kvferry.transfer.protocol.wire import RailInfo
-from kvferry.transfer.verbs.adapters import Way
-from kvferry.transfer.verbs.connection import Queue, QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.connection import Queue
 from kvferry.transfer.verbs.dmabuf_region import DmaBufRegion
 from kvferry.transfer.verbs.host_region import HostRegion
-from kvferry.transfer.verbs.way import Condition
-
-__all__ = ["SLOT_BYTES", "ServedRail"]
+from kvferry.transfer.verbs.way import Condition, Way
 
 _MAX_SLOTS = 512
 """The number of slots in the buffer (mailbox) in which a sender reports its completed RDMA writes.

@@ -11,8 +11,6 @@ from typing import Protocol
 
 from kvferry.transfer.verbs.device import PciLocation
 
-__all__ = ["Steering"]
-
 _ISOLATION_SECONDS = 600.0
 
 

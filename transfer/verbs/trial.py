@@ -12,11 +12,10 @@ import numpy as np
 from kvferry.errors import InternalError, KvferryError, Stage, Where
 from kvferry.transfer.native.verbs import try_pair
 from kvferry.transfer.verbs import constants
-from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.connection import Adapter, sending_queue
 from kvferry.transfer.verbs.device import Gid
 from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
-
-__all__ = ["Trial", "refusal_of_dma_bufs", "write_and_read"]
 
 _WRITE_SECONDS = 10.0
 _PAGE_BYTES = 4096

@@ -12,8 +12,6 @@ from pathlib import Path
 
 from kvferry import __version__
 
-__all__ = ["describe_host", "find_port_rate"]
-
 _ROOT = Path("/")
 _PACKAGES = ("vllm", "sglang", "torch", "nixl")
 

@@ -6,8 +6,6 @@ import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-__all__ = ["NOT_KEPT", "WEIGHTS_CHANGED", "Keeper"]
-
 T = TypeVar("T")
 
 NOT_KEPT = "the instance has no sketch of the request, which may have ended before its prompt was complete"

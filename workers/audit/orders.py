@@ -8,8 +8,6 @@ import os
 from kvferry.common.protocol.audits import PARAM, Order, choose_key
 from kvferry.security.tokens import read_token
 
-__all__ = ["read_key", "read_order"]
-
 
 def read_key() -> str:
     """Return the engine's audit key, or "" if it has none."""

@@ -14,8 +14,6 @@ import torch
 from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Floats
 from kvferry.workers.device.small_copies import upload
 
-__all__ = ["SCALED_LATENT_BYTES", "choose_blocks", "decode_scaled_latent", "derive_seed", "project", "project_blocks"]
-
 SCALED_LATENT_BYTES = 656
 
 _MAX_BLOCKS = 256  # At most this many blocks per layer are projected, which bounds the time and the size of a sketch.

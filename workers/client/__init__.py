@@ -12,10 +12,11 @@ runs as a *job* on a background event loop. A *spec*, defined in ``spec``, descr
 torch and Paddle are imported only if the caller uses their tensors.
 """
 
-from kvferry.workers.client.api import AsyncClient, Client, Engine
+from kvferry.workers.client.api import AsyncClient, Client
 from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
 from kvferry.workers.client.handoff.groups import CacheArray, CacheGroup
 from kvferry.workers.client.handoff.paged_cache import IncomingHandoff, OutgoingHandoff, PagedCache
+from kvferry.workers.client.operations import Engine
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.weights import Weights
 

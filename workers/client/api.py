@@ -15,8 +15,6 @@ from kvferry.workers.client.memory.tensors import KV, Integers
 from kvferry.workers.client.operations import BaseClient, Engine, Keys
 from kvferry.workers.client.weights import Weights
 
-__all__ = ["AsyncClient", "Client", "Engine"]
-
 
 class Client(BaseClient):
     """A blocking client that stores KV and byte values, hands KV to peers and distributes model weights. It is thread-safe.

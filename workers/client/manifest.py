@@ -19,8 +19,6 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.workers.client.memory.arrays import Array, as_array, is_array
 from kvferry.workers.client.spec import get_dtype_name, is_foreign
 
-__all__ = ["BLOCK_BYTES", "Entry", "Handle", "build_manifest", "check_state_dict", "parse_manifest", "require_same_tensors"]
-
 BLOCK_BYTES = 1 << 20
 # Sidecars read weights from each other in segments of this many blocks. Larger segments cost less CPU time, but a source allows
 # only 10 s per read.

@@ -23,6 +23,7 @@ from kvferry.common.waiting import shield
 from kvferry.control import OpenRank
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.value_heads import HEADER_BYTES
 from kvferry.layout import Layout
 from kvferry.node import HandoffFormat, WorkerInfo
 from kvferry.types import DevicePath, Role
@@ -40,15 +41,13 @@ from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.client.store.blocking_calls import BlockingCalls
 from kvferry.workers.client.store.blocks import StoreSession
 from kvferry.workers.client.store.sharing import Sharing, plan_sharing
-from kvferry.workers.client.store.value_format import HEADER_BYTES, hash_heads, make_value_spec
+from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
 from kvferry.workers.client.store.values import Values
 from kvferry.workers.client.weights import Weights, WeightsSession
 from kvferry.workers.device.adapters import describe_gpu
 from kvferry.workers.device.pages import Bytes, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
 from kvferry.workers.session.embedded import EmbeddedSidecar
-
-__all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 

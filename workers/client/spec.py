@@ -17,8 +17,6 @@ from kvferry.errors import InvalidRequestError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names
 from kvferry.layout import HND, NHD, DType, Kind, Layout
 
-__all__ = ["KVSpec", "KeySpace", "get_dtype_name", "get_numpy_dtype", "is_foreign"]
-
 _ABBREVIATIONS = {"fp16": "float16", "half": "float16", "bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
 _BYTE_DTYPES = ("uint8", "int8", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz")
 # numpy lacks bfloat16 and FP8. Each is represented by a structured dtype with one field that has the type's name.

@@ -48,8 +48,6 @@ from kvferry.workers.device.pages import Bytes
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking, run_windowed, settle
 
-__all__ = ["Weights", "WeightsSession"]
-
 K = TypeVar("K")
 
 # Weights move between sidecars as if they were KV blocks, so they need a KV layout and model fingerprint on which both sides

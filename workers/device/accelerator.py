@@ -21,8 +21,6 @@ from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, Indices, 
 from kvferry.workers.device.pinning import split_at_chunks, split_extents
 from kvferry.workers.device.small_copies import upload
 
-__all__ = ["ADAPTERS", "CudaDevice", "TorchDevice", "copy_gathered", "export_cuda_memory"]
-
 # The maximum size of the temporary GPU buffer of a gather or scatter. It is limited because engines leave little memory free.
 _MAX_BUFFER_BYTES = 16 << 20
 # The smallest range that is worth a DMA copy of its own. On an H100, batched copies are reported to reach 5 to 7 GB/s below this

@@ -13,8 +13,6 @@ from kvferry.workers.device.base import Device, HostDevice
 from kvferry.workers.device.nvlink import find_nvlink_domain
 from kvferry.workers.device.pages import DevicePages
 
-__all__ = ["find_pci_address", "open_device"]
-
 
 def open_device(tensor: DevicePages) -> Device:
     """Return the adapter for the device that holds ``tensor``, which may also be a numpy array."""

@@ -12,8 +12,6 @@ from kvferry.transfer import native
 from kvferry.workers.device.page_tables import PageTableBudget
 from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, PageCopy, Spans, find_bounds, view_host_memory
 
-__all__ = ["Device", "DeviceEvent", "HostDevice"]
-
 _MIN_THREAD_BYTES = 2 << 20
 
 

@@ -19,8 +19,6 @@ from kvferry.types import BlockId
 from kvferry.workers.device.base import Device
 from kvferry.workers.device.pages import DevicePages, Indices, locate_array, view_host_memory
 
-__all__ = ["CacheMap", "Pieces", "find_addresses", "join_allocations", "map_cache"]
-
 
 class Pieces(NamedTuple):
     """Maps a KV cache's separate memory allocations into one linear address space, so that transfers see one pool.

@@ -28,8 +28,6 @@ from kvferry.workers.device.pages import Bytes, Geometry, PageCopy
 from kvferry.workers.device.pinning import PinnedRange, StoreMemory
 from kvferry.workers.session.tasks import await_or_stop
 
-__all__ = ["Copier", "finish_copy"]
-
 log = logging.getLogger(__name__)
 
 # If the cache is in host memory, queueing a copy performs it. This bounds the caller's time to about a millisecond.

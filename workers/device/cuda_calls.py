@@ -11,8 +11,6 @@ import torch
 
 from kvferry.workers.device.pages import Rows
 
-__all__ = ["copy_rows", "relax_capture_mode"]
-
 _RELAXED_CAPTURE_MODE = 2
 _NON_BLOCKING_STREAM = 1
 _HOST_MEMORY = 1

@@ -10,8 +10,6 @@ from typing import Any
 
 import torch
 
-__all__: list[str] = []
-
 
 def load_driver() -> Any:
     try:

@@ -15,23 +15,6 @@ import numpy.typing as npt
 from kvferry.layout import Axis, Layout
 from kvferry.types import BlockId
 
-__all__ = [
-    "Bytes",
-    "DevicePages",
-    "Geometry",
-    "Indices",
-    "PageArray",
-    "PageCopy",
-    "Rows",
-    "Spans",
-    "choose_pool_layout",
-    "find_rows",
-    "locate_array",
-    "view_host_memory",
-    "view_pages",
-    "view_slots",
-]
-
 # The min number of evenly spaced ranges that get a cuMemcpy2D call of their own. Fewer are cheaper as part of a batched copy.
 _MIN_ROWS = 8
 

@@ -27,8 +27,6 @@ from kvferry.workers.device.base import Device
 from kvferry.workers.device.pages import Bytes, Indices, locate_array
 from kvferry.workers.features import report_off, report_on
 
-__all__ = ["PinnedRange", "split_at_chunks", "split_extents"]
-
 log = logging.getLogger(__name__)
 
 _MAX_FAILURES = 8  # Pinning stops only after this many failed chunks, because a driver may refuse one chunk and accept the next.

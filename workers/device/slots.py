@@ -21,8 +21,6 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from enum import IntEnum, auto
 
-__all__ = ["MIN_SLOTS", "Lease", "Purpose", "SlotTable"]
-
 MIN_SLOTS = 4
 
 

@@ -21,8 +21,6 @@ from msgspec.structs import replace
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, Kind, Request
 from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 
-__all__ = ["MAX_CREDITS", "BlockCredits", "Credit", "Credits", "PartlyDirectCredits", "Sources", "choose_segment"]
-
 MAX_CREDITS = 3
 """The max batches of one KV load in flight: one being copied off the sender's GPU, one on the network and one being uploaded."""
 

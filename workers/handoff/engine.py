@@ -21,8 +21,6 @@ from kvferry.workers.handoff.sender import Sender
 from kvferry.workers.handoff.shared_channel import SharedChannel
 from kvferry.workers.session.tasks import Tasks
 
-__all__ = ["HandoffEngine"]
-
 log = logging.getLogger(__name__)
 
 

@@ -14,8 +14,6 @@ from kvferry.transfer.exchange.messages import FromRank, Hello, Offer, Pages, Pa
 from kvferry.transfer.exchange.serial import Serial
 from kvferry.workers.handoff.shared_channel import SharedChannel
 
-__all__ = ["Link", "Outbox", "SidecarLink"]
-
 
 class Link(Protocol):
     """A rank's connection to its sidecar. Methods are thread-safe and never block, but :meth:`close` needs the event loop."""

@@ -20,8 +20,6 @@ from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, Indices, PageCopy, view_slots
 from kvferry.workers.device.slots import Lease, Purpose, SlotTable
 
-__all__ = ["ArenaMemory", "Blocks", "Copies", "Memory", "Payload", "StagedMemory", "cut_blocks", "is_on_device", "when_copied"]
-
 log = logging.getLogger(__name__)
 
 Blocks: TypeAlias = Sequence[int] | Indices

@@ -22,8 +22,6 @@ from kvferry.control import Piece
 from kvferry.layout import Layout
 from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy
 
-__all__ = ["Cells", "Move", "Packed", "Part", "Placement", "SizedPiece", "find_held_shards"]
-
 
 @dataclass(frozen=True, slots=True)
 class Part:

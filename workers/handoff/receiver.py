@@ -29,8 +29,6 @@ from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.memory import Copies, Memory, cut_blocks, when_copied
 from kvferry.workers.handoff.sender import new_key
 
-__all__ = ["Incoming", "Receiver", "to_watches"]
-
 _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 _RETRY_SECONDS = 0.1
 _MAX_PEERS = 4096

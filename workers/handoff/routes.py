@@ -12,8 +12,6 @@ from typing import NamedTuple
 
 from kvferry.errors import LayoutMismatchError, Stage, Where
 
-__all__ = ["Route", "Routes", "plan_routes"]
-
 _CACHE_SIZE = 64
 
 

@@ -23,8 +23,6 @@ from kvferry.workers.handoff.credits import choose_segment
 from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.memory import Blocks, Copies, Memory, Payload, cut_blocks, when_copied
 
-__all__ = ["Outgoing", "Sender", "join_events", "new_key"]
-
 new_key = count(1).__next__
 """Returns a number that is unique in this process, to identify a send or a receive request in messages to the sidecar."""
 

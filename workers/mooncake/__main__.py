@@ -7,8 +7,6 @@ from pathlib import Path
 from kvferry.errors import ConfigError
 from kvferry.workers.mooncake.settings import read_client_options
 
-__all__: list[str] = []
-
 
 def _main(command: list[str]) -> None:
     if not command or command[0].startswith("-"):

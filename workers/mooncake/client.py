@@ -21,12 +21,10 @@ from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.store.blocking_calls import BlockingCalls
-from kvferry.workers.client.store.value_blocks import NewValue, Take
+from kvferry.workers.client.store.value_blocks import NewValue, Parts, Take
 from kvferry.workers.client.store.value_format import hash_keys, make_seed
-from kvferry.workers.client.store.values import Parts, count_bytes, join_into, scatter_into
+from kvferry.workers.client.store.values import count_bytes, join_into, scatter_into
 from kvferry.workers.mooncake.settings import VERSIONS
-
-__all__ = ["MooncakeClient"]
 
 _LEASE_SECONDS = 10.0  # A read protects a value for this long, as Mooncake's master does by default.
 _CLEAR_SECONDS = 600.0

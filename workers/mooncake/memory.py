@@ -13,8 +13,6 @@ import numpy as np
 from kvferry.errors import InvalidRequestError
 from kvferry.workers.device.pages import Bytes
 
-__all__ = ["HostBuffers"]
-
 _Span = tuple[int, int]  # A span has its first address, and the address after its last.
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 from kvferry.errors import ConfigError
 
-__all__ = ["read_client_options"]
-
 VERSIONS = ("0.3.13", "0.3.14")
 """The releases of Mooncake whose rules the API can follow. The last is the default."""
 

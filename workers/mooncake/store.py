@@ -11,13 +11,12 @@ from typing import TypeVar
 from kvferry.errors import ContextLengthError, DeadlineExceededError, InvalidRequestError, KvferryError
 from kvferry.kvstore.value_batches import MISSING
 from kvferry.workers.client.memory.arrays import as_buffer
-from kvferry.workers.client.store.values import Parts, count_bytes
+from kvferry.workers.client.store.value_blocks import Parts
+from kvferry.workers.client.store.values import count_bytes
 from kvferry.workers.mooncake.client import MooncakeClient
 from kvferry.workers.mooncake.memory import HostBuffers
 from kvferry.workers.mooncake.settings import read_client_options
 from kvferry.workers.store_adapters import ProblemLog, find_socket_dir, wait_for_store
-
-__all__ = ["ExistOptions", "MooncakeDistributedStore", "ReplicateConfig"]
 
 log = logging.getLogger(__name__)
 

@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from kvferry.workers.reference.kv_cache import KvCache
     from kvferry.workers.reference.loader import LoadedModel
 
-__all__ = ["Engine", "EngineLimits"]
-
 log = logging.getLogger(__name__)
 
 # With a limit of 1, one slow disk or peer read would delay every later prompt. A high limit would tie up blocks in sequences that

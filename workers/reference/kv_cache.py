@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from kvferry.types import BlockId
     from kvferry.workers.reference.loader import LoadedModel
 
-__all__ = ["KvCache", "layout_of"]
-
 
 class KvCache:
     """Reads and writes the KV pages of one pool.

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     import torch
     from transformers import PretrainedConfig, PreTrainedModel
 
-__all__ = ["LoadedModel", "load_model"]
-
 _COPY_HINT = "Copy or download the complete model directory again."
 _JSON_FILES = ("config.json", "generation_config.json", "model.safetensors.index.json")
 # Configuration fields that the engine needs to size the KV cache and validate requests.

@@ -29,8 +29,6 @@ from kvferry.workers.reference.loader import LoadedModel, load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
 
-__all__ = ["run"]
-
 log = logging.getLogger(__name__)
 
 _STOP_SECONDS = 1.0

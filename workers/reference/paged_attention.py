@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from kvferry.workers.reference.kv_cache import KvCache
     from kvferry.workers.reference.loader import LoadedModel
 
-__all__ = ["ATTENTION", "PagedStep", "Rows", "check_supported"]
-
 ATTENTION = "kvferry_paged"
 """The name under which importing this module registers paged attention with transformers."""
 

@@ -14,8 +14,6 @@ import torch
 from kvferry.common.protocol.generation import SamplingParams, Token, TokenLogprob
 from kvferry.errors import InternalError
 
-__all__ = ["restricted", "sample", "uniform"]
-
 _UINT64 = 2**64 - 1
 
 

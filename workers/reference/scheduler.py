@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from kvferry.errors import Stage
 from kvferry.workers.reference.sequence import Sequence, State
 
-__all__ = ["Slice", "has_room", "next_to_ask", "plan_step", "victim"]
-
 
 @dataclass(frozen=True, slots=True)
 class Slice:

@@ -24,8 +24,6 @@ from kvferry.keys import Namespace
 from kvferry.layout import Layout
 from kvferry.types import BlockId, OwnerId
 
-__all__ = ["Listener", "Sequence", "SequenceEvent", "State"]
-
 
 class Listener(Protocol):
     """Receives one sequence's events on the engine thread. Callbacks must not block or raise.

@@ -37,8 +37,6 @@ from kvferry.workers.attachment import Attachment
 if TYPE_CHECKING:
     from kvferry.workers.reference.engine import Engine
 
-__all__ = ["Prompts", "WorkerService"]
-
 _MAX_TOKENS = 1 << 20  # 4 MiB of token IDs, or eight 128K-token prompts
 
 

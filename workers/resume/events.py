@@ -11,8 +11,6 @@ from zlib import crc32
 
 from kvferry.common.protocol.trails import Record
 
-__all__ = ["EventLog"]
-
 _ID = re.compile(rb'"(?:(?:item_|call_)?id|signature|created(?:_at)?(?=": ?\d))": ?("[^"\\]*"|\d+)')
 # Only text is compared, so that a release of the engine that adds a field can resume the streams of the previous one.
 _TEXT = re.compile(

@@ -32,8 +32,6 @@ from kvferry.workers.resume.generators import closing_generators
 from kvferry.workers.resume.servers import ServerGroup
 from kvferry.workers.resume.stream import Stream
 
-__all__ = ["CURRENT", "Adapter", "ResumeMiddleware"]
-
 CURRENT: ContextVar[Stream | None] = ContextVar("kvferry_stream", default=None)
 """The stream of the request that the calling task serves."""
 

@@ -22,8 +22,6 @@ from kvferry.common.protocol.trails import (
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.resume.events import EventLog
 
-__all__ = ["Stream"]
-
 _EVENT_END = b"}\n\n"
 # Output that produces no client event is reported to the router once it fills a block of this many tokens. More often would not
 # help, because a move recomputes a partial block anyway.

@@ -30,8 +30,6 @@ from kvferry.security.tokens import TOKEN_VARIABLE
 from kvferry.workers.session import guard
 from kvferry.workers.session.sidecar_options import format_flags, format_value, name_settings, normalize_options
 
-__all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "locate_scratch"]
-
 log = logging.getLogger(__name__)
 
 SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")

@@ -17,8 +17,6 @@ from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 from kvferry.workers.attachment import request_pool
 
-__all__ = ["RankEndpoint", "Services"]
-
 Q = TypeVar("Q")
 A = TypeVar("A")
 Services = Sequence[rpc.Handlers]

@@ -18,8 +18,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-__all__ = ["remove_after_exit", "tie"]
-
 _PR_SET_PDEATHSIG = 1
 # How long the clean-up process keeps looking for Unix socket files without a listener, to delete them. The remaining ranks of a
 # killed engine may take this long to exit.

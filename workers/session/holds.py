@@ -21,8 +21,6 @@ from kvferry.types import BlockId, RequestId, member_owner
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
 
-__all__ = ["Hold"]
-
 T = TypeVar("T")
 
 _RETRY_SECONDS = 0.02

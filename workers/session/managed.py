@@ -19,8 +19,6 @@ from kvferry.common.supervisor import restarting
 from kvferry.workers.session.embedded import SidecarProcess
 from kvferry.workers.session.managed_options import EngineFacts, complete_options
 
-__all__ = ["ManagedSidecar", "derive_token"]
-
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.5

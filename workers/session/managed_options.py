@@ -21,8 +21,6 @@ from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.session.sidecar_options import format_flags, list_options
 
-__all__ = ["ApiServer", "EngineFacts", "complete_options"]
-
 log = logging.getLogger(__name__)
 
 

@@ -15,8 +15,6 @@ from typing import Any
 from kvferry.layout import Axis, Layout
 from kvferry.workers.device.pages import PageArray, view_pages
 
-__all__ = ["Share"]
-
 
 @dataclass(frozen=True, slots=True)
 class Share:

@@ -13,8 +13,6 @@ from kvferry.common.values import parse_bool
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
 
-__all__ = ["format_flags", "format_value", "list_options", "name_settings", "normalize_options", "parse_sidecar_setting"]
-
 _RESERVED = ("ready_fd", "die_with_parent", "log_format")
 
 

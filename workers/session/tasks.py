@@ -9,8 +9,6 @@ from typing import Any, TypeVar
 
 from kvferry.errors import KvferryError
 
-__all__ = ["Tasks", "await_or_stop", "gather_or_cancel", "run_blocking", "run_windowed", "settle"]
-
 T = TypeVar("T")
 
 

@@ -1,7 +1,5 @@
 """Strings that the plugin and its backends share. Any SGLang process can import this module."""
 
-__all__ = ["BACKEND", "EARLIER_OUTPUT", "NAME_THE_WEIGHTS", "OFFER"]
-
 BACKEND = "kvferry"
 EARLIER_OUTPUT = "kvferry_earlier_output"
 """The key in ``custom_params`` under which an API server passes a resumed stream's ``Output`` to the scheduler, as JSON."""

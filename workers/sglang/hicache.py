@@ -32,8 +32,6 @@ from kvferry.workers.sglang.store.formats import KVFormat, count_host_ranks, sha
 from kvferry.workers.sglang.store.host_pool import KVPages, list_pages, view_host_pool
 from kvferry.workers.sglang.store.window_ends import find_window_ends
 
-__all__ = ["KvferryStorage"]
-
 log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 10.0

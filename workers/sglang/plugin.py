@@ -26,8 +26,6 @@ from kvferry.workers.sglang.constants import BACKEND, FILE_FORMATS
 from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
 from kvferry.workers.sglang.features.places import BackendHooks, Place
 
-__all__ = ["BACKEND", "register", "require_supported_sglang"]
-
 log = logging.getLogger(__name__)
 
 

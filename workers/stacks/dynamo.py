@@ -13,8 +13,6 @@ from typing import Any
 
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 
-__all__ = ["register"]
-
 log = logging.getLogger(__name__)
 
 _CONNECTOR = "KvferryConnector"

@@ -14,8 +14,6 @@ from ray.serve import llm
 
 from kvferry.workers.vllm.settings import settings_of
 
-__all__ = ["KvferryBackend", "build_pd_openai_app", "register"]
-
 _SIDECAR_SETTINGS = frozenset({"sidecar", "socket_dir", "store_dir"})
 
 

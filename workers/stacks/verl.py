@@ -24,8 +24,6 @@ from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.workers.client.memory.arrays import move_tensor
 
-__all__ = ["KvferryCheckpointEngine"]
-
 _TRAINER = 0  # Rollout workers have the ranks from 1 on.
 _END = "end"
 _FAILED = "failed: "

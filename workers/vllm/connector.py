@@ -30,8 +30,6 @@ from kvferry.workers.vllm.worker_side import RankReport
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["KvferryConnector"]
-
 
 class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     """Transfers KV between vLLM instances through their kvferry sidecars."""

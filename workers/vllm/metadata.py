@@ -15,8 +15,6 @@ from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Adapter, StoreAccess, StorePlan
 from kvferry.workers.vllm.topology import Sharding
 
-__all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
-
 _DIGEST_BYTES = 16
 # Prompts are hashed in chunks of this size. The hash state after each chunk is cached, so that a prefix that recent prompts share
 # is hashed only once. A full cache covers 4 million tokens and takes 18 MB.

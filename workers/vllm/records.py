@@ -14,8 +14,6 @@ from kvferry.workers.vllm.compat.types import KVCacheBlock, Request
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import digest_of
 
-__all__ = ["Prefill", "Record", "RequestView"]
-
 
 @dataclass(slots=True, eq=False)
 class Prefill:

@@ -45,8 +45,6 @@ from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["SchedulerSide"]
-
 log = logging.getLogger(__name__)
 
 

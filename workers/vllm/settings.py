@@ -20,8 +20,6 @@ from kvferry.errors import ConfigError
 from kvferry.types import DevicePath
 from kvferry.workers.session.sidecar_options import parse_sidecar_setting, read_sidecar_variable
 
-__all__ = ["Settings", "parse_weight_version", "settings_of"]
-
 _RANK = "{rank}"
 _DP_RANK = "{dp_rank}"
 _UNEQUAL_SIZES = "Delete it. Unequal tensor-parallel sizes work without it."

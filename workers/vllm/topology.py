@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from math import gcd
 from typing import Any, NamedTuple
 
-__all__ = ["Place", "Sharding", "Topology", "read_topology"]
-
 
 class Place(NamedTuple):
     stage: int

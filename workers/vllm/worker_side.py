@@ -35,8 +35,9 @@ from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
-from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
+from kvferry.workers.vllm.handoff.agent import StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.loads import FinishedTransfers
 from kvferry.workers.vllm.handoff.resharding import ReshardingAgent, divide_staging
 from kvferry.workers.vllm.identity.fingerprint import list_kv_settings
 from kvferry.workers.vllm.identity.rank import RankWeights
@@ -50,8 +51,6 @@ from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import NOTHING_FETCHED, RankStore
 from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies, refuse_writes
 from kvferry.workers.vllm.topology import Topology
-
-__all__ = ["RankReport", "WorkerSide", "find_device_cache"]
 
 log = logging.getLogger(__name__)
 

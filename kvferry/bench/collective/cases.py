@@ -15,8 +15,6 @@ import torch.distributed as dist
 from kvferry.bench.collective.config import BenchCollectiveConfig, Collective
 from kvferry.bench.collective.group import Group
 
-__all__ = ["Case", "CaseBuilder"]
-
 Integers = npt.NDArray[np.int64]
 
 # Buffers repeat a random pattern. Its length is prime, so that a misplaced chunk does not match.

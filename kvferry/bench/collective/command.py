@@ -12,8 +12,6 @@ from kvferry.bench.validation import require_at_least, require_values
 from kvferry.common.charts import check_plot_file
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 
-__all__ = ["run"]
-
 
 def run(config: BenchCollectiveConfig) -> int:
     """Run the benchmark. After the report, rank 0 raises InternalError if a collective gave a wrong result."""

@@ -13,8 +13,6 @@ from kvferry.common.options import option, some_of
 from kvferry.config import Common, PathPolicy
 from kvferry.types import Path as DataPath
 
-__all__ = ["BenchCollectiveConfig", "Collective"]
-
 _workload = partial(option, group="workload")
 _moe = partial(option, group="MoE dispatch and combine")
 _kv = partial(option, group="KV traffic")

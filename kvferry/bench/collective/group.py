@@ -15,8 +15,6 @@ import torch.distributed as dist
 
 from kvferry.errors import ConfigError
 
-__all__ = ["Group", "join_group"]
-
 T = TypeVar("T")
 
 _HINT = "Run, for example: torchrun --nproc-per-node 4 --no-python kvferry bench collective"

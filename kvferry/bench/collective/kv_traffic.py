@@ -23,8 +23,6 @@ from kvferry.errors import ConfigError, InternalError
 from kvferry.transfer.fabric.netlink import list_addresses
 from kvferry.workers.client import Client, KVSpec
 
-__all__ = ["KvTraffic", "find_address", "open_kv_traffic"]
-
 T = TypeVar("T")
 
 _SPEC = KVSpec("bench-collective", layers=4, heads=8, head_dim=128, dtype="float16")

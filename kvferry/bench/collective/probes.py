@@ -10,8 +10,6 @@ import torch.distributed as dist
 from kvferry.bench.collective.group import Group
 from kvferry.bench.collective.results import RankRate, rate_ranks
 
-__all__ = ["probe_ranks"]
-
 _NUM_ROUNDS = 3
 
 

@@ -9,8 +9,6 @@ from statistics import mean
 from kvferry.bench.collective.results import Results, Series
 from kvferry.errors import ConfigError
 
-__all__ = ["format_lines", "plot"]
-
 _LINE = "{:1}{:>11} {:>11} {:>8} {:>5} {:>4} {:>10} {:>8} {:>8} {:>6} {:>10} {:>9} {:>8}"
 _NAMES = ("size", "count", "type", "redop", "root", "time", "algbw", "busbw", "#wrong", "p99", "imbalance", "slowdown")
 _UNITS = ("(B)", "(elements)", "", "", "", "(us)", "(GB/s)", "(GB/s)", "", "(us)", "", "")

@@ -9,8 +9,6 @@ from statistics import median
 
 import numpy as np
 
-__all__ = ["Fit", "KvLoad", "RankRate", "Results", "Row", "Series", "choose_pairs", "fit_line", "rate_ranks"]
-
 _NUM_PEERS = 3
 _SLOW_RATIO = 0.5
 

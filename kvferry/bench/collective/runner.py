@@ -17,8 +17,6 @@ from kvferry.bench.collective.probes import probe_ranks
 from kvferry.bench.collective.results import KvLoad, Results, Row, Series, choose_pairs, fit_line
 from kvferry.errors import ConfigError
 
-__all__ = ["measure"]
-
 _SHARED_OPTIONS = (
     *("collectives", "sizes", "dtype", "iterations", "warmup_iterations", "probe_bytes"),
     *("experts", "top_k", "hidden_size", "skew", "with_kv_traffic", "kv_rates", "kv_bytes"),

@@ -47,8 +47,6 @@ from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId
 
-__all__ = ["DirectoryRow", "run"]
-
 _CHAIN_BLOCKS = 512
 _NUM_LOOKUPS = 1000
 _RESYNC_BLOCKS = 100_000

@@ -9,8 +9,6 @@ from kvferry.common.options import option
 from kvferry.common.values import name_list, parse_choice
 from kvferry.config import Common
 
-__all__ = ["BACKENDS", "BenchDirectoryConfig"]
-
 BACKENDS = ("embedded", "grpc", "redis")
 """The directory backends that the benchmark starts itself."""
 

@@ -9,8 +9,6 @@ from pathlib import Path
 
 from kvferry.errors import ConfigError
 
-__all__ = ["check_checkout", "importing_from"]
-
 _DRIVERS = Path("kvferry/bench/handoff/drivers")
 
 

@@ -23,8 +23,6 @@ from kvferry.common.priority import go_first
 from kvferry.transfer.native.verbs import require_core
 from kvferry.types import DevicePath
 
-__all__ = ["run"]
-
 
 def run(config: BenchHandoffConfig) -> int:
     """Run the benchmark. Raises ConfigError, or InternalError if a hand-off fails."""

@@ -14,8 +14,6 @@ from kvferry.common.values import file_path, parse_duration, parse_rate, parse_s
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DevicePath, Path, Verify
 
-__all__ = ["BenchHandoffConfig", "BenchModel", "BenchPath"]
-
 _workload = partial(option, group="workload")
 
 

@@ -28,8 +28,6 @@ from kvferry.kvstore.arena import create_arena
 from kvferry.layout import Layout
 from kvferry.types import DevicePath, RequestId, Role
 
-__all__ = ["Instances"]
-
 _ROLES = (Role.PREFILL, Role.DECODE)
 # Stands for the prefill during which concurrent dispatch sets up the hand-off.
 _PREFILL_SECONDS = 0.05

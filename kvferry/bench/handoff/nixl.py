@@ -18,8 +18,6 @@ from kvferry.bench.transfer.processes import Children
 from kvferry.layout import Layout
 from kvferry.types import Path
 
-__all__ = ["PAUSES", "NixlInstances"]
-
 PAUSES = {"nixl-tuned": 0.0, "nixl-paced": 0.001}
 """The seconds between polls of each contender. Busy polling is the fastest. An idle vLLM polls once per millisecond."""
 

@@ -26,8 +26,6 @@ from kvferry.transfer.verbs.routes.search import RouteSearch
 from kvferry.types import Path as DataPath
 from kvferry.workers.device.pages import view_host_memory
 
-__all__ = ["NoopProvider"]
-
 _MTU = 4096
 _MAX_SGES = 4
 _LIMITS = Limits(sge=30, wr=1 << 15, cqe=1 << 22, reads=16, qp=1 << 17, cq=1 << 24, mr=1 << 24, memory_windows=1 << 24)

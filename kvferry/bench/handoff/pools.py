@@ -16,8 +16,6 @@ from kvferry.bench.transfer.workload import Pages
 from kvferry.layout import FUSED, DType, Kind, Layout
 from kvferry.transfer.regions import Bytes
 
-__all__ = ["BlockTables", "Pools", "build_layout", "count_blocks", "size_batch"]
-
 _LAYOUTS = {
     # One of 8 KV heads. K and V of a block are adjacent, so they form one 8 KiB page.
     BenchModel.LLAMA: Layout(80, 2, 1, 128, DType.BFLOAT16, block_tokens=16, order=FUSED),

@@ -10,8 +10,6 @@ from typing import Any
 from kvferry.bench.handoff.drivers.meter import Usage, sum_usage
 from kvferry.bench.transfer.processes import Child
 
-__all__ = ["RankGroup"]
-
 
 @dataclass(frozen=True, slots=True)
 class RankGroup:

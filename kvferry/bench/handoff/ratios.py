@@ -9,8 +9,6 @@ from operator import truediv
 from kvferry.bench.handoff.results import Cost, Row
 from kvferry.bench.handoff.samples import BASELINE, KVFERRY, Contender
 
-__all__ = ["Ratio", "list_ratios"]
-
 
 @dataclass(frozen=True, slots=True)
 class Ratio:

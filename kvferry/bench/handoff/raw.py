@@ -14,8 +14,6 @@ from kvferry.bench.transfer.processes import Pair
 from kvferry.bench.transfer.workload import PageList, Task
 from kvferry.transfer.transports.tcp import TcpOptions
 
-__all__ = ["RawTransfers"]
-
 
 class RawTransfers:
     """The contenders of ``bench transfer``, each of which starts on first use."""

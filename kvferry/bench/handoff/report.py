@@ -13,8 +13,6 @@ from kvferry.bench.handoff.results import Cost, Row
 from kvferry.bench.handoff.samples import KVFERRY
 from kvferry.common.terminal import create_console
 
-__all__ = ["show"]
-
 _FILE_WIDTH = 180
 _LEGEND = (
     "Sequential starts at the request for finished KV, concurrent when requested KV becomes ready, tail when its last layer is "

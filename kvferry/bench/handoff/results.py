@@ -10,8 +10,6 @@ from statistics import median
 from kvferry.bench.handoff.config import BenchModel, BenchPath
 from kvferry.bench.handoff.samples import KVFERRY, Contender, Dispatch, Sample
 
-__all__ = ["Case", "Cost", "Row", "list_costs", "list_rows"]
-
 
 @dataclass(slots=True)
 class Case:

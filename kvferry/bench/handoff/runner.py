@@ -24,8 +24,6 @@ from kvferry.layout import Layout
 from kvferry.types import DevicePath
 from kvferry.workers.device.slots import MIN_SLOTS
 
-__all__ = ["estimate_pool_bytes", "measure"]
-
 # CPython specializes code only after it has run 8 times.
 _NUM_WARMUPS = 10
 

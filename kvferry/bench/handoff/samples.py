@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from kvferry.bench.handoff.drivers.meter import Usage
 
-__all__ = ["BASELINE", "KVFERRY", "SETTLE_SECONDS", "Contender", "Dispatch", "Sample"]
-
 KVFERRY = "kvferry"
 BASELINE = "baseline"
 SETTLE_SECONDS = 0.005

@@ -9,8 +9,6 @@ from kvferry.bench.handoff.config import BenchModel, BenchPath
 from kvferry.bench.handoff.results import Row
 from kvferry.bench.transfer.contenders.registry import Impl
 
-__all__ = ["Target", "check_targets"]
-
 _MIN_TOTAL = 64 << 20
 _MIN_RATIO = 0.9
 _MIN_GBPS_PER_CORE = 100.0

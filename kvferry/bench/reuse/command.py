@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvferry.bench.interrupts import run_interruptibly
 from kvferry.bench.reuse import peer, report
 from kvferry.bench.reuse.config import BenchReuseConfig, ReuseSetup
-from kvferry.bench.reuse.peer import Row
 from kvferry.bench.reuse.replay import replay
 from kvferry.bench.reuse.results import summarize
 from kvferry.bench.reuse.setups import describe_setup, plan_memory, require_packages
@@ -17,8 +16,6 @@ from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import run_directory
 from kvferry.launch.vllm_cluster import require_vllm
 from kvferry.workers.models import resolve_model
-
-__all__ = ["Row", "run"]
 
 
 def run(config: BenchReuseConfig) -> int:

@@ -13,8 +13,6 @@ from kvferry.common.options import option, some_of
 from kvferry.common.values import list_of, parse_choice, parse_count, parse_port, parse_size
 from kvferry.config import Engine, UpConfig
 
-__all__ = ["BenchReuseConfig", "ReuseSetup"]
-
 _workload = partial(option, group="workload")
 _sessions = partial(option, group="sessions on vLLM")
 _comparison = partial(option, group="stores on vLLM")

@@ -38,8 +38,6 @@ from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.security import PeerRole
 from kvferry.security.members import use_local_credentials
 
-__all__ = ["Row", "run"]
-
 _OUTPUT_TOKENS = 16
 _NEW_TOKENS = 16
 _TIMEOUT_SECONDS = 120.0

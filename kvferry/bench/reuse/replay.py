@@ -28,8 +28,6 @@ from kvferry.launch.cluster import Cluster, ProcessSpec, free_port
 from kvferry.launch.vllm_cluster import HOST
 from kvferry.workers.hub import name_of
 
-__all__ = ["replay"]
-
 _START_SECONDS = 1800.0  # All engines start at once, on the same cores.
 _REQUEST_SECONDS = 300.0
 _POLL_SECONDS = 0.5

@@ -17,8 +17,6 @@ from kvferry.bench.vllm.setups import read_thread_settings
 from kvferry.common.charts import write_figure
 from kvferry.common.terminal import create_console
 
-__all__ = ["plot", "print_json", "show"]
-
 _FILE_WIDTH = 150
 _STYLES = {
     "none": ("no store", "#888888"),

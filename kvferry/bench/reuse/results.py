@@ -10,8 +10,6 @@ import numpy as np
 from kvferry.bench.reuse.config import ReuseSetup
 from kvferry.bench.reuse.workload import Workload
 
-__all__ = ["Measurement", "Ratio", "Response", "Summary", "summarize"]
-
 _NUM_RESAMPLES = 2000
 
 

@@ -20,17 +20,6 @@ from kvferry.launch.cluster import ProcessSpec, configure_daemon, free_port
 from kvferry.launch.vllm_cluster import HOST, configure_connector, vllm_server
 from kvferry.types import Role
 
-__all__ = [
-    "Memory",
-    "Store",
-    "build_engine",
-    "build_store",
-    "describe_setup",
-    "plan_memory",
-    "remove_shared_memory",
-    "require_packages",
-]
-
 _STORE_HEADROOM = 1.5  # LMCache starts to evict when it is 80% full, and Mooncake at 90%.
 _PRESSURE_FRACTION = 1 / 3
 _DTYPE_BYTES = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2}

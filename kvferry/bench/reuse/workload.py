@@ -10,8 +10,6 @@ from statistics import mean
 
 from kvferry.bench.reuse.config import BenchReuseConfig
 
-__all__ = ["VOCAB_SIZE", "Turn", "Workload", "draw_workload"]
-
 VOCAB_SIZE = 200
 """Token IDs below this value exist in every vocabulary."""
 

@@ -31,8 +31,6 @@ from kvferry.config import Placement
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import run_directory
 
-__all__ = ["run"]
-
 _NUM_PREFILLS = 4
 _NUM_DECODES = 2
 _SMALL_FLEET = 64

@@ -21,15 +21,14 @@ from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.cluster import Cluster
 from kvferry.router.main import MAX_YOUNG_OBJECTS
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.policy import Failures, Flight
 from kvferry.types import NodeId, Role
-
-__all__ = ["DecisionResult", "measure_decisions"]
 
 _REQUESTS_PER_INSTANCE = 2
 _PREFILL_SECONDS = 0.1

@@ -26,19 +26,6 @@ from kvferry.router.fleet.instances import VLLM
 from kvferry.sim.model.linear import build_linear_engine
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = [
-    "HOST",
-    "TOKEN",
-    "VOCAB_SIZE",
-    "MockEngine",
-    "build_announcement",
-    "encode_tokens",
-    "get_health",
-    "get_models",
-    "listen",
-    "to_ids",
-]
-
 log = logging.getLogger(__name__)
 # sglang-router tries gRPC on each instance's HTTP port.
 log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], BadHttpMessage)))

@@ -23,8 +23,6 @@ from kvferry.node import NodeInfo
 from kvferry.router.app import Router
 from kvferry.types import Role
 
-__all__ = ["FleetResult", "describe_node"]
-
 _NUM_JOINS = 9
 _TTL_SECONDS = 3600.0
 _START_SECONDS = 120.0

@@ -17,8 +17,6 @@ from kvferry.bench.router.engine import HOST, MockEngine, to_ids
 from kvferry.bench.router.routers import RouterProcess
 from kvferry.bench.router.workload import BLOCK_TOKENS, Turn, generate_vocabulary
 
-__all__ = ["PublishingEngine", "generate_turns", "time_turns"]
-
 _NUM_TURNS = 9
 _MESSAGE_TOKENS = 250
 

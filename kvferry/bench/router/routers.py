@@ -25,16 +25,6 @@ from kvferry.common.options import environment_of_children
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import directory_of, free_port
 
-__all__ = [
-    "RouterProcess",
-    "build_commands",
-    "build_own_command",
-    "build_peer_command",
-    "find_executable",
-    "spawn",
-    "start_router",
-]
-
 # cache_aware routes by prompt, like kvferry, and has every possible hit here. sticky_least_loaded is the best of the policies
 # that need clients to name their session in a header.
 _PEER_POLICIES = ("cache_aware", "sticky_least_loaded")

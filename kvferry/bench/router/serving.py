@@ -10,8 +10,6 @@ from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.routers import RouterProcess
 from kvferry.bench.router.workload import Turn
 
-__all__ = ["Round", "measure_round"]
-
 # Open chats outnumber requests in flight, so other chats use the caches between two turns, as they do while a user types.
 _MAX_OPEN_CHATS = 64
 _MAX_IN_FLIGHT = 16

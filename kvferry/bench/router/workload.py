@@ -9,17 +9,6 @@ from dataclasses import dataclass
 from random import Random
 from string import ascii_lowercase
 
-__all__ = [
-    "BLOCK_TOKENS",
-    "MODEL",
-    "PrefixCache",
-    "Turn",
-    "compute_best_hit_ratio",
-    "generate_chats",
-    "generate_vocabulary",
-    "tokenize",
-]
-
 MODEL = "mock"
 BLOCK_TOKENS = 16
 

@@ -31,8 +31,6 @@ from kvferry.launch.vllm_cluster import HOST, router_over
 from kvferry.types import Role
 from kvferry.workers.models import resolve_model
 
-__all__ = ["run"]
-
 _START_SECONDS = 900.0
 _LOGS_HINT = "Run again with --run-dir to keep the logs."
 

@@ -11,8 +11,6 @@ from functools import partial
 from kvferry.common.options import option, some_of
 from kvferry.config import UpConfig
 
-__all__ = ["BenchSglangConfig", "TransferBackend"]
-
 _workload = partial(option, group="workload", positive=True)
 
 

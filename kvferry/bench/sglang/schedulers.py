@@ -11,8 +11,6 @@ from statistics import median
 
 from rich.console import Console
 
-__all__ = ["ThreadSeconds", "read_thread_seconds", "show_threads", "summarize_threads"]
-
 
 @dataclass(frozen=True, slots=True)
 class ThreadSeconds:

@@ -21,8 +21,6 @@ from kvferry.bench.transfer.workload import Task, Timing
 from kvferry.common.lifeline import die_with_parent
 from kvferry.types import Path
 
-__all__ = ["ChildSpec", "Failed", "cpu_clock", "report_failures", "run_initiator", "run_target"]
-
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:

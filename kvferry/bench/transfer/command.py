@@ -18,7 +18,7 @@ from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.transfer.layers import count_layer_steps, measure_layers
 from kvferry.bench.transfer.memory import Regions, WrongBytesError
-from kvferry.bench.transfer.plot import check_plot_file, plot
+from kvferry.bench.transfer.plot import plot
 from kvferry.bench.transfer.posting import measure_posting_costs
 from kvferry.bench.transfer.processes import PairError
 from kvferry.bench.transfer.report import show, show_costs, show_recommended_streams, show_sweep
@@ -27,12 +27,11 @@ from kvferry.bench.transfer.runner import Runner, list_contenders
 from kvferry.bench.transfer.sweep import measure_gains, recommend_flags
 from kvferry.bench.transfer.workload import region_bytes
 from kvferry.bench.validation import require_values
+from kvferry.common.charts import check_plot_file
 from kvferry.common.terminal import create_console
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.types import Path
-
-__all__ = ["run"]
 
 _FILE_WIDTH = 150
 

@@ -13,8 +13,6 @@ from kvferry.common.values import name_list, parse_duration, parse_size, size_li
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import Path as DataPath
 
-__all__ = ["BenchConfig", "BenchPattern", "BenchPeer"]
-
 _workload = partial(option, group="workload")
 _transport = partial(option, group="transport")
 _comparison = partial(option, group="comparison")

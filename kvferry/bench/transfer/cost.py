@@ -27,8 +27,6 @@ from kvferry.transfer.native import Endpoint, Link, Verb, create_ring
 from kvferry.transfer.protocol.sockets import set_options
 from kvferry.types import Path
 
-__all__ = ["PAGES", "Cost", "measure_page_costs"]
-
 PAGES = (100, 1_000, 10_000, 100_000)
 """The page counts to measure. All pages of a hand-off are announced at once."""
 # 25 layers of K and V give 50 pages per block, which divides every count in PAGES.

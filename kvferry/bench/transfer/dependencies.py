@@ -9,8 +9,6 @@ from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.perftest import check_perftest
 from kvferry.errors import ConfigError
 
-__all__ = ["check_dependencies"]
-
 
 def check_dependencies(impl: Impl) -> ConfigError | None:
     """Return the error to raise if ``impl`` needs software that is not installed, otherwise None."""

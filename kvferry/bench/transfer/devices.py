@@ -19,8 +19,6 @@ from kvferry.transfer.verbs.device import Gid, GidKind, Port
 from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.types import Path
 
-__all__ = ["RdmaPort", "choose_ports", "find_ports"]
-
 
 @dataclass(frozen=True, slots=True)
 class RdmaPort:

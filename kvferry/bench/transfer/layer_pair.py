@@ -30,7 +30,8 @@ from kvferry.config import PathPolicy
 from kvferry.control import OpenGrant
 from kvferry.handoff import DataEndpoint, PagesReady, Ticket
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
@@ -40,8 +41,6 @@ from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.device import Port
 from kvferry.types import BlockId, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Path, RequestId, decode_owner
-
-__all__ = ["HandoffTiming", "LayerPair", "build_layout"]
 
 _FINGERPRINT = Fingerprint(model="bench", revision="0", dtype="float32")
 _SOURCE = NodeAddress(NodeId("bench-source"), Incarnation("1" * 16))

@@ -16,8 +16,6 @@ from kvferry.bench.transfer.results import Row
 from kvferry.bench.transfer.runner import Contender, list_contenders
 from kvferry.types import Path
 
-__all__ = ["count_layer_steps", "measure_layers"]
-
 
 def count_layer_steps(config: BenchConfig) -> int:
     """Return the number of times that :func:`measure_layers` calls its progress callback."""

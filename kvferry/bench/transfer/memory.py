@@ -11,8 +11,6 @@ import numpy.typing as npt
 from kvferry.bench.transfer.workload import Workload
 from kvferry.kvstore.arena import create_arena
 
-__all__ = ["Region", "Regions", "WrongBytesError"]
-
 _POISON = 0xA5
 _GUARD_BYTES = 4 << 20
 

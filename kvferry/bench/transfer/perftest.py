@@ -15,8 +15,6 @@ from kvferry.bench.transfer.results import Sample
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.connection import Adapter
 
-__all__ = ["Perftest", "check_perftest"]
-
 _TOOL = "ib_write_bw"
 _TIMEOUT_SECONDS = 60.0
 _PAUSE_SECONDS = 0.05

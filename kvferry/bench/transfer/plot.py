@@ -9,13 +9,11 @@ from typing import TYPE_CHECKING
 
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
-from kvferry.common.charts import check_plot_file, write_figure
+from kvferry.common.charts import write_figure
 from kvferry.common.values import format_count
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-
-__all__ = ["check_plot_file", "plot"]
 
 _COLORS = {"kvferry": "#0b6bcb", "nixl": "#9ccb86", "nixl-tuned": "#3d7a2a", "mooncake": "#d98c2b"}
 _GRAYS = ("#444444", "#888888", "#bbbbbb")

@@ -16,8 +16,6 @@ from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.constants import IBV_WR_RDMA_WRITE
 from kvferry.types import Path
 
-__all__ = ["measure_posting_costs"]
-
 _PAGE_BYTES = 4096
 _MAX_SGE = 16
 _MEMORY = 1 << 40

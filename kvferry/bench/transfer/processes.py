@@ -21,8 +21,6 @@ from kvferry.bench.transfer.child import ChildSpec, Failed, run_initiator, run_t
 from kvferry.bench.transfer.workload import Task, Timing
 from kvferry.kvstore.progress import extend_wait
 
-__all__ = ["Child", "Children", "Pair", "PairError", "Usage"]
-
 _REPLY_TIMEOUT_SECONDS = 60.0
 _EXIT_TIMEOUT_SECONDS = 5.0
 _RESET_PEAK = "5"

@@ -12,8 +12,6 @@ from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.cost import Cost
 from kvferry.bench.transfer.results import Ratio, Row
 
-__all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "show_sweep", "size_text"]
-
 _PAGE = ["page"]
 
 

@@ -9,8 +9,6 @@ from operator import attrgetter
 
 from kvferry.bench.transfer.contenders.registry import Impl
 
-__all__ = ["Ratio", "Row", "Sample", "SampleSet", "ratios", "recommend_streams", "summarize_samples"]
-
 _NEAR_BEST_FRACTION = 0.95
 
 

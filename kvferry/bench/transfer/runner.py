@@ -22,8 +22,6 @@ from kvferry.bench.transfer.sweep import Variant, list_variants
 from kvferry.bench.transfer.workload import BATCHES, Task, Timing, Warmup, Workload
 from kvferry.types import Path
 
-__all__ = ["Contender", "Measurement", "Runner", "list_contenders", "list_measurements"]
-
 _LATENCY_OPS = 2000  # Single-page transfers timed per round.
 _LATENCY_PAGES = 32
 _SWEEP_STREAMS = (1, 2, 4, 8)

@@ -11,8 +11,6 @@ from kvferry.bench.transfer.results import Row, recommend_streams
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.types import Path
 
-__all__ = ["Variant", "list_variants", "measure_gains", "recommend_flags"]
-
 # mlx5 creates at most 6,553 send queue entries, so a larger depth would not be the one that is measured.
 _VALUES = {"queue_depth": (2048, 4096, 6144), "chain_length": (0, 16, 64), "mtu": (1024, 2048, 4096)}
 _MIN_GAIN = 1.05

@@ -14,8 +14,6 @@ import numpy.typing as npt
 
 from kvferry.bench.transfer.config import BenchPattern
 
-__all__ = ["BATCHES", "Offsets", "PageList", "Pages", "Task", "Timing", "Warmup", "Workload", "region_bytes"]
-
 Offsets = npt.NDArray[np.uint64]
 
 BATCHES = 64

@@ -18,8 +18,6 @@ from kvferry.common.installation import build_module_command
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.hub import name_of
 
-__all__ = ["read_cpu_seconds", "run_load"]
-
 _LOAD_SECONDS = 900.0
 _SAMPLE_SECONDS = 0.2
 

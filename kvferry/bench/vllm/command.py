@@ -38,8 +38,6 @@ from kvferry.launch.vllm_cluster import HOST, require_vllm
 from kvferry.workers.hub import name_of
 from kvferry.workers.models import resolve_model
 
-__all__ = ["run"]
-
 _START_SECONDS = 600.0
 _POLL_SECONDS = 0.5
 _WARMUP_TOKENS = 200  # More than one block, so that KV is transferred.

@@ -13,8 +13,6 @@ from kvferry.common.values import parse_number
 from kvferry.config import UpConfig
 from kvferry.config.local import ParallelConfig
 
-__all__ = ["BenchVllmConfig", "LoadClient", "VllmSetup"]
-
 _workload = partial(option, group="workload")
 
 

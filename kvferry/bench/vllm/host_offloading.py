@@ -18,8 +18,6 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
-__all__ = ["HostOffloadingSpec"]
-
 _MAX_THREADS = 4  # As many as kvferry copies with.
 _Pages = NDArray[np.int8]
 _Copy = tuple[_Pages, _Pages]

@@ -14,8 +14,6 @@ from rich.table import Table
 from kvferry.bench.vllm.results import Round
 from kvferry.common.terminal import create_console
 
-__all__ = ["Comparison", "Estimate", "compare_setups", "estimate_median", "show_comparisons"]
-
 _REFERENCES = ("kvferry", "kvferry-nixl")  # The first that was measured is compared with the others.
 _SINGLE = "single"
 _TAIL_PROBABILITY = 0.025

@@ -13,8 +13,6 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-__all__ = ["CpuSeconds", "Round", "Spread", "show", "summary"]
-
 CpuSeconds = Sequence[tuple[float, float]]
 """Samples of (monotonic time, cumulative CPU seconds)."""
 

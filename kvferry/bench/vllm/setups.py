@@ -17,8 +17,6 @@ from kvferry.launch.gpus import place_on_gpus
 from kvferry.launch.vllm_cluster import HOST, list_parallel_flags, router_over, vllm_processes, vllm_server
 from kvferry.types import Role
 
-__all__ = ["build_processes", "describe_setup", "list_prefill_urls", "read_thread_settings", "require_packages"]
-
 
 @dataclass(frozen=True, slots=True)
 class _StockConnector:

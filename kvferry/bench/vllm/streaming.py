@@ -15,8 +15,6 @@ from kvferry.bench.load import send_request
 from kvferry.bench.vllm.client import read_cpu_seconds
 from kvferry.bench.vllm.results import Round
 
-__all__ = ["draw_prompts", "stream_round"]
-
 _VOCAB_SIZE = 200  # Token IDs below this value exist in every vocabulary.
 _LOGS_HINT = "Run again with --run-dir to keep the logs."
 

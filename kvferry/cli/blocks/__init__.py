@@ -27,8 +27,6 @@ from kvferry.cli.blocks.options import (
 from kvferry.common.options import grouped_options, parse
 from kvferry.config import DrainConfig
 
-__all__ = ["run"]
-
 
 @dataclass(frozen=True, slots=True)
 class _Action:

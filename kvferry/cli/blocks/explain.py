@@ -16,8 +16,6 @@ from kvferry.cli.blocks.tables import ago, new_console, new_table
 from kvferry.config.admin import split_link
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 _KEY_HINT = "To see the placement and the router's causes of misses, set KVFERRY_ADMIN_KEY or --admin-key-file."
 
 

@@ -18,8 +18,6 @@ from kvferry.cli.blocks.tables import ago, new_console, new_table, size
 from kvferry.errors import ConfigError
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["find", "show"]
-
 _SHOWN_DIGITS = 12
 _MAX_MATCHES = 50
 

@@ -18,8 +18,6 @@ from kvferry.common.terminal import create_console
 from kvferry.errors import error_class, read_reason
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 
 def run(config: MigrateConfig) -> int:
     """Migrate the prefix and print the result. Raises the KvferryError with which the migration failed."""

@@ -12,8 +12,6 @@ from kvferry.cli.blocks.session import report_failures, with_client
 from kvferry.cli.blocks.tables import new_console, new_table, size
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 _NUMERIC_COLUMNS = ("blocks", "sent", "hits", "misses")
 
 

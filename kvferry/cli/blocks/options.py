@@ -10,20 +10,6 @@ from kvferry.common.options import option
 from kvferry.common.values import list_of, parse_exact_name, parse_name, parse_target
 from kvferry.config.admin import AdminClientOptions, router_option
 
-__all__ = [
-    "EvictConfig",
-    "ExplainConfig",
-    "FindConfig",
-    "ListConfig",
-    "MigrateConfig",
-    "NamespacesConfig",
-    "NodesConfig",
-    "PinConfig",
-    "PromptConfig",
-    "StatesConfig",
-    "UnpinConfig",
-]
-
 _NODES = "node selection"
 _OWNERS = "block owners"
 _SCOPE = "what to erase"

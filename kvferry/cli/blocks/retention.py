@@ -14,8 +14,6 @@ from kvferry.cli.blocks.session import build_query, report_failures, with_client
 from kvferry.cli.blocks.tables import new_console, new_table
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["evict", "pin", "unpin"]
-
 
 def pin(config: PinConfig) -> int:
     """Pin the longest cached prefix of the prompt on each selected node."""

@@ -13,8 +13,6 @@ from kvferry.cli.blocks.tables import new_console
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["build_query", "get_optional", "is_key", "report_failures", "with_client"]
-
 T = TypeVar("T")
 
 

@@ -18,8 +18,6 @@ from kvferry.cli.blocks.tables import new_console, new_table
 from kvferry.common.terminal import join_lines, styled
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 _STYLES = {"owned": "blue", "leased": "yellow", "quarantined": "red"}
 _COUNTS = ("total", "free", "cached", "owned", "leased", "quarantined")
 

@@ -9,8 +9,6 @@ from rich.table import Table
 
 from kvferry.common.terminal import create_console
 
-__all__ = ["ago", "new_console", "new_table", "size"]
-
 _PIPED_WIDTH = 200
 _IDENTIFIER_COLUMNS = ("node", "request", "key")
 _UNITS = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))

@@ -14,8 +14,6 @@ from kvferry.transfer.fabric.netlink import Dcb, read_dcb
 from kvferry.transfer.fabric.port_counters import PortCounters, shows_counters
 from kvferry.transfer.verbs.device import LinkLayer, Port
 
-__all__ = ["examine"]
-
 _ROOT = Path("/")
 _RDMA_MTUS = (4096, 2048, 1024, 512, 256)
 _ROCE_HEADER_BYTES = 96  # as in the kernel's iboe_get_mtu()

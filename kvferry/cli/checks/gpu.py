@@ -30,8 +30,6 @@ from kvferry.workers.device.pages import Bytes, PageCopy
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["examine", "examine_device"]
-
 _SHAPE = (32, 256, 32 << 10)  # layers, blocks, bytes per page
 _REAL_BLOCKS = ((80, 8 << 10), (61, 18 << 10))  # layers and bytes per page of Llama-70B at TP8, and of DeepSeek-V3
 _NUM_ROUNDS = 5

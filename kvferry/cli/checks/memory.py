@@ -16,8 +16,6 @@ from kvferry.errors import KvferryError
 from kvferry.kvstore.arena import ArenaKind, create_arena
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 
-__all__ = ["available", "dev_shm", "huge_pages", "reading_peers", "shared", "transparent_huge_pages"]
-
 _ROOT = Path("/")
 _CHILD_SECONDS = 20.0
 

@@ -15,8 +15,6 @@ from kvferry.security.joining import join
 from kvferry.security.members import use_local_credentials
 from kvferry.security.tokens import REMEDIES, read_token
 
-__all__ = ["examine"]
-
 _WHAT = "mTLS"
 
 

@@ -18,8 +18,6 @@ from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.node import describe_unreachable_peers
 from kvferry.workers.session.embedded import locate_scratch
 
-__all__ = ["descriptor_passing", "directory", "http_port", "ipv6", "loopback_tcp", "open_files"]
-
 _TIMEOUT_SECONDS = 5.0
 _MAX_NAMED_SIDECARS = 3
 _MIN_OPEN_FILES = 4096

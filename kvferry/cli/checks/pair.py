@@ -27,8 +27,6 @@ from kvferry.transfer.verbs.gid import find_routes
 from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.trial import Trial
 
-__all__ = ["examine", "judge_mtu", "pair_up"]
-
 _VERSION = 1
 _DEVICE_PATHS_VERSION = 1  # Doctors that lack this check ignore its field of the greeting.
 _PORT = re.compile(r"[\w.-]{1,64}/\d{1,3}", re.ASCII)

@@ -9,8 +9,6 @@ from pathlib import Path
 from kvferry.cli.checks.row import CheckState, Row
 from kvferry.transfer.verbs.device import Port
 
-__all__ = ["check_pcie", "read_attribute"]
-
 _GEN3_SPEED = 8.0
 
 

@@ -24,8 +24,6 @@ from kvferry.transfer.protocol.authentication import authenticate_client, authen
 from kvferry.transfer.protocol.sockets import discard, parse_host_port, receive_into, send_all, set_options
 from kvferry.transfer.protocol.wire import error_fields, read_error, validate
 
-__all__ = ["PartFailedError", "Talk", "meet"]
-
 Fields = dict[str, Any]
 T = TypeVar("T")
 U = TypeVar("U")

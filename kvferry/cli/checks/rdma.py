@@ -22,8 +22,6 @@ from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.transfer.verbs.selection import list_expected_ports, select_ports
 from kvferry.transfer.verbs.trial import refusal_of_dma_bufs, write_and_read
 
-__all__ = ["examine"]
-
 _ROOT = Path("/")
 _CAP_IPC_LOCK = 14
 _SOFT_ROCE = "rxe"

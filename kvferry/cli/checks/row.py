@@ -8,8 +8,6 @@ from typing import Any
 
 from kvferry.errors import KvferryError
 
-__all__ = ["CheckState", "Row", "missing", "shown_bytes"]
-
 
 class CheckState(Enum):
     """The outcome of a check: the feature works (OK), works with reduced performance (SLOW), or is unavailable (MISSING)."""

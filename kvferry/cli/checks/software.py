@@ -11,8 +11,6 @@ from pathlib import Path
 from kvferry.cli.checks.row import CheckState, Row
 from kvferry.errors import ConfigError
 
-__all__ = ["cores", "gpu", "native_core", "packages"]
-
 _ROOT = Path("/")
 
 

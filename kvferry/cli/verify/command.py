@@ -27,8 +27,6 @@ from kvferry.errors import ConfigError, KvferryError, NotFoundError, NoWorkersEr
 from kvferry.launch.status import EXIT_FAILED, EXIT_INTERRUPTED
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["run"]
-
 _ENGINES = ("vllm", "sglang", "reference")
 _STYLES = {RIGHT: "green", NOT_TESTED: "yellow", OFF: "cyan", SKIPPED: "cyan"}
 _INSTANCES_PER_JOB = 4  # So that the checks add little to any instance's load.

@@ -14,8 +14,6 @@ from kvferry import __version__
 from kvferry.cli.verify.results import NOT_TESTED, NOTES, OFF, Row, has_passed
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["build_report", "render_html", "render_json"]
-
 _STYLE = (
     "body{font:15px system-ui;margin:2em}table{border-collapse:collapse;margin-bottom:2em}"
     "td,th{border:1px solid #bbb;padding:.3em .7em;text-align:left;vertical-align:top}"

@@ -15,22 +15,6 @@ from kvferry.proto.codec.coverage import decode_coverage, encode_coverage
 from kvferry.router.admin.direct_savings import suggest_direct_path
 from kvferry.router.audit.logprobs import MAX_DIFFERENCE
 
-__all__ = [
-    "MAX_PAIRS",
-    "NOT_TESTED",
-    "RIGHT",
-    "SLOW",
-    "WRONG",
-    "Endpoint",
-    "Row",
-    "choose_lengths",
-    "choose_pairs",
-    "find_max_length",
-    "judge_route",
-    "judge_speed",
-    "was_loaded",
-]
-
 RIGHT = "right"
 WRONG = "wrong"
 SLOW = "slow"

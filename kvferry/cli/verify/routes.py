@@ -28,8 +28,6 @@ from kvferry.config.verify import Check
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["NUM_LOAD_PROMPTS", "Job", "plan_jobs"]
-
 NUM_LOAD_PROMPTS = 9
 
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.

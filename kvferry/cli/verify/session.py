@@ -16,8 +16,6 @@ from kvferry.cli.verify.router_calls import RouterCalls
 from kvferry.errors import ConfigError, KvferryError, NotFoundError
 from kvferry.proto import admin_pb2 as pb
 
-__all__ = ["Session"]
-
 MAX_LOOKAHEAD_TOKENS = 8
 """With EAGLE or MTP, a block's key also depends on a few of the tokens that follow it."""
 

@@ -14,8 +14,6 @@ import numpy.typing as npt
 
 from kvferry import native
 
-__all__ = ["hash_blocks", "shorten_hash"]
-
 _MASK = (1 << 64) - 1
 
 

@@ -19,8 +19,6 @@ from kvferry.common.backports import StrEnum
 from kvferry.common.protocol.page_digests import Digests, decode_integers
 from kvferry.common.protocol.sketches import Part
 
-__all__ = ["KEY_VARIABLE", "PARAM", "Action", "Engine", "Order", "Sketch", "choose_key"]
-
 PARAM = "kvferry_audit"
 """The key of audit messages in vLLM's ``kv_transfer_params``, and in SGLang's ``custom_params`` and ``meta_info``."""
 

@@ -14,8 +14,6 @@ import numpy.typing as npt
 
 from kvferry.types import BlockId
 
-__all__ = ["to_array", "to_mask"]
-
 _CACHE_SIZE = 8  # A small cache suffices, because equal block tables are used within milliseconds of each other.
 _MAX_BLOCKS_WITHOUT_NUMPY = 8
 

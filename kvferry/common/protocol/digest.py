@@ -10,9 +10,6 @@ from enum import IntEnum
 from hashlib import blake2b
 from typing import NamedTuple
 
-__all__ = ["Field", "Mismatch", "find_mismatch", "hash_values", "with_field"]
-
-
 _FIELD_BYTES = 16
 _DEFAULT = bytes(_FIELD_BYTES)
 _UNKNOWN = b"\xff" * _FIELD_BYTES

@@ -12,8 +12,6 @@ from typing import NamedTuple
 
 from kvferry.keys import BlockKey, Fingerprint
 
-__all__ = ["ExtraKeys", "get_page_id", "is_extra", "mark_extra", "may_have_extras"]
-
 _MARKER = b"pool"
 _START = 6
 _END = 10

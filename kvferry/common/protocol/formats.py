@@ -14,8 +14,6 @@ from kvferry.common.protocol.attention_backends import PageKind, classify_pages
 from kvferry.keys import Fingerprint, fingerprint_differences
 from kvferry.layout import Axis, FieldDifference, Layout
 
-__all__ = ["find_handoff_differences", "has_token_rows", "order_by_token", "strip_placement", "suggest_fix", "with_token_order"]
-
 NO_DRAFTER = "no draft model"
 DRAFTER_HINT = "A draft model's KV is handed off too, so give both sides the same speculative decoding settings."
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-__all__ = ["FinishReason", "SamplingParams", "Token", "TokenLogprob", "WorkerLoad"]
-
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:

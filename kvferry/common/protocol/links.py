@@ -11,20 +11,6 @@ from dataclasses import dataclass, field
 from kvferry.handoff import DataEndpoint
 from kvferry.types import NodeAddress
 
-__all__ = [
-    "MAX_ORDERS",
-    "AvoidedRail",
-    "CloseProbe",
-    "LinkReport",
-    "PortActivity",
-    "Probe",
-    "ProbeGrant",
-    "ProbeOrder",
-    "ReportLinks",
-    "SentTransfer",
-    "format_rate",
-]
-
 MAX_ORDERS = 64
 
 

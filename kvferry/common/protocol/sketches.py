@@ -16,14 +16,6 @@ from numpy.typing import NDArray
 
 from kvferry.common.backports import StrEnum
 
-__all__ = [
-    "NUM_PROJECTIONS",
-    "Outcome",
-    "Part",
-    "Verdict",
-    "WrongPage",
-]
-
 NUM_PROJECTIONS = 8
 
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 from kvferry.keys import BlockKey, Fingerprint
 
-__all__ = ["is_tail", "mark_tail"]
-
 _MARKER = b"tail"
 _START = 8
 _END = 12

@@ -15,26 +15,6 @@ from typing import Any
 
 from msgspec import Struct
 
-__all__ = [
-    "ACTION_HEADER",
-    "AFTER_SAMPLE",
-    "FEATURES_HEADER",
-    "FIELD",
-    "MIN_LOGPROB",
-    "OTHER_SAMPLES",
-    "PATHS",
-    "RECORD_KEY",
-    "SILENT_HEAD",
-    "WITHHELD_PREFIX",
-    "Action",
-    "Feature",
-    "Logprobs",
-    "Offer",
-    "Output",
-    "Record",
-    "Withheld",
-]
-
 PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
 
 FEATURES_HEADER = "x-kvferry-features"

@@ -19,8 +19,6 @@ from kvferry.sim.router import Simulation
 from kvferry.sim.scenarios import DESCRIPTIONS, apply_scenario
 from kvferry.sim.workload import measure_rate
 
-__all__ = ["run"]
-
 
 def run(config: CompareConfig) -> int:
     """Run the comparison and return exit status 0.

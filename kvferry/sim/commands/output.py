@@ -25,8 +25,6 @@ from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
 
-__all__ = ["collect", "label_policy", "print_assumptions", "print_json", "print_progress", "print_table"]
-
 # The heading, scale and decimal places of each statistic.
 _COLUMNS = {
     "goodput": ("goodput", 1, 3),

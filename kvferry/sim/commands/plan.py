@@ -23,8 +23,6 @@ from kvferry.sim.search import find_smallest
 from kvferry.sim.traffic import describe_oversized
 from kvferry.sim.workload import find_prefill_capacity, measure_rate, set_rate
 
-__all__ = ["run"]
-
 _CHAT_RATE = 10.0
 _CHAT_SECONDS = 120.0
 _MIN_REQUESTS = 2000

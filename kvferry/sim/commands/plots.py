@@ -11,8 +11,6 @@ from kvferry.sim.commands.output import collect, label_policy
 from kvferry.sim.config import Scenario
 from kvferry.sim.results import Summary
 
-__all__ = ["plot_comparison", "plot_plan"]
-
 _BLUE = "#0b6bcb"
 _GRAY = "#888888"
 

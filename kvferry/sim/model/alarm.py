@@ -6,8 +6,6 @@ from collections.abc import Callable
 
 from simpy import Environment, Event
 
-__all__ = ["Alarm"]
-
 
 class Alarm:
     """Calls ``callback`` at the time that was set last. It costs one event, where interrupting a process costs several."""

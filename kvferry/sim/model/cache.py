@@ -6,8 +6,6 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["Allocation", "KvCache"]
-
 
 @dataclass(slots=True)
 class Allocation:

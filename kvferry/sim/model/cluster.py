@@ -14,8 +14,6 @@ from kvferry.sim.model.fabric import Fabric
 from kvferry.sim.model.spec import ClusterSpec, Request, Slowdown
 from kvferry.sim.model.stores import Stores
 
-__all__ = ["Cluster", "Handoff"]
-
 # How long the connector keeps KV for a queued request. This also frees two full instances that each wait for the other.
 _LEASE_SECONDS = 600.0
 

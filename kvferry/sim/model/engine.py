@@ -23,9 +23,8 @@ from simpy import Environment, Event
 
 from kvferry.sim.model.alarm import Alarm
 from kvferry.sim.model.cache import Allocation, KvCache
-from kvferry.sim.model.spec import CANARY, EngineSpec, Request
-
-__all__ = ["Engine", "Job"]
+from kvferry.sim.model.spec import CANARY, Request
+from kvferry.sim.model.timing import EngineSpec
 
 StepObserver = Callable[[int, float, int, float, int, float], None]
 """Receives the number of steps in a run, their total seconds, and the means of the arguments of :meth:`EngineSpec.time_step`."""

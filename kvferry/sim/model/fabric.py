@@ -12,8 +12,6 @@ from simpy import Environment, Event
 from kvferry.sim.model.alarm import Alarm
 from kvferry.sim.model.spec import ClusterSpec
 
-__all__ = ["Fabric", "share_links"]
-
 _Route = tuple[int, ...]
 
 _RESOLUTION_SECONDS = 1e-6  # Flows this close to their end are complete, so that rounding cannot stall the clock.

@@ -10,8 +10,6 @@ from typing import NamedTuple
 from kvferry.sim.model.timing import EngineSpec
 from kvferry.types import Role
 
-__all__ = ["ClusterSpec", "EngineSpec", "RackLayout", "Request"]
-
 
 class Media(NamedTuple):
     """Images or audio at the end of a prompt. ``num_tokens`` are part of its length, and ``num_bytes`` of the request's body."""

@@ -12,8 +12,6 @@ from itertools import islice
 from kvferry.errors import InvalidRequestError
 from kvferry.sim.traces.request import TraceRequest, describe, parse_length
 
-__all__ = ["MAX_HEADER_LINES", "parse_azure"]
-
 MAX_HEADER_LINES = 20
 """The header must be among this many lines. Titles and comments may precede it."""
 

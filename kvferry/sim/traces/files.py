@@ -12,8 +12,6 @@ from collections.abc import Generator
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["read_lines"]
-
 _MAX_LINE_CHARS = 16 << 20  # Bounds memory use on a file without line breaks.
 _HEADER_BYTES = 8
 _UNSUPPORTED_FORMATS = {b"\x28\xb5\x2f\xfd": "Zstandard", b"PK\x03\x04": "ZIP", b"PAR1": "Parquet"}

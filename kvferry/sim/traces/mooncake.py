@@ -18,8 +18,6 @@ from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey
 from kvferry.sim.traces.request import TraceRequest, describe, parse_length
 
-__all__ = ["parse_mooncake"]
-
 _MAX_EXACT_FLOAT = 2**53  # From here on, different IDs can round to the same float.
 _EXAMPLE = '{"timestamp": 1500, "input_length": 1200, "output_length": 80, "hash_ids": [0, 1, 2]}'
 _FORMAT_HINT = f"Write one JSON object per line, for example {_EXAMPLE}."

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 from kvferry.keys import BlockKey
 
-__all__ = ["BLOCK_TOKENS", "TraceRequest", "describe", "parse_length"]
-
 BLOCK_TOKENS = 512
 """Tokens per block in the published Mooncake traces."""
 

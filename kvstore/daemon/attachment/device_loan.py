@@ -28,8 +28,6 @@ from kvferry.transfer.plan import require_compatible
 from kvferry.transfer.protocol.wire import Identity, name_target
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf
 
-__all__ = ["serve_loan"]
-
 log = logging.getLogger(__name__)
 
 

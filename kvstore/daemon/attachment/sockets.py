@@ -28,8 +28,6 @@ from kvferry.kvstore.progress import PROGRESS_FILE
 from kvferry.transfer.exchange import channel
 from kvferry.transfer.exchange.marks import Marks
 
-__all__ = ["AttachedDoorbell", "DeviceSocket", "MemorySocket", "OfferSocket", "SocketDir"]
-
 _MAX_PATH_BYTES = 107  # Linux's limit for a Unix socket path, in bytes.
 _PRIVATE = 0o700
 

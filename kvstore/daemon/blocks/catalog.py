@@ -26,9 +26,6 @@ from kvferry.kvstore.pool.prompts import Entry
 from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head, select_marked
 from kvferry.stored import StoredPrompts
 
-__all__ = ["Catalog"]
-
-
 _SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
 _ROOT_SCANS_AT_ONCE = 8  # Listing the roots of this many ranges takes at most about a millisecond.
 # To bound its cost, a listing sorts only the newest _MAX_DISK_ENDS prefixes on disk. It visits about _MAX_MEASURED_BLOCKS blocks

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.stamps import MAX_STAMP
 
-__all__ = ["Deletions"]
-
 # A block cannot be deleted while it is being read. So that the delete is not starved, each attempt locks out new readers for this
 # long. The caller retries within this time until the existing readers have finished.
 _SECONDS = 1.0

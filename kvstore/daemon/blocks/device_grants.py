@@ -15,13 +15,13 @@ from kvferry.common import logs
 from kvferry.control import Receive
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import DataEndpoint, Grant, PagesReady
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Windows, refuse_receive, require_whole_blocks
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import refuse_receive, require_whole_blocks
 from kvferry.layout import Layout
 from kvferry.transfer.grants import CloseWindow, Command, Completed, Failed, GrantTable, OpenWindow
 from kvferry.transfer.protocol.wire import Identity
+from kvferry.transfer.receive.windows import Windows
 from kvferry.types import Epoch, GrantId, decode_owner
-
-__all__ = ["DeviceGrants"]
 
 log = logging.getLogger(__name__)
 

@@ -25,8 +25,6 @@ from kvferry.transfer.integrity.checksums import narrow_target
 from kvferry.transfer.receive.windows import WindowOpener, Windows
 from kvferry.types import Epoch, GrantId, OwnerId, decode_owner, request_of
 
-__all__ = ["DEADLOCK_SECONDS", "DeadlockDetector", "GrantLedger", "GrantNumbers", "Quarantines", "Windows"]
-
 log = logging.getLogger(__name__)
 
 # Number of failed incoming transfers whose errors are kept for callers that await them late.

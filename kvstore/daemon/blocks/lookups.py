@@ -28,8 +28,6 @@ from kvferry.layout import differences, render_differences
 from kvferry.stored import STORE_SOURCES, Lookup, MissCount, MissReason, NamespaceUse
 from kvferry.types import OwnerId, RequestId, decode_owner, is_probe, request_of
 
-__all__ = ["Lookups"]
-
 _MAX_LOOKUPS = 1024
 _MAX_CHAIN_BYTES = 8 << 20
 # Clients choose namespaces freely, so the counters are an LRU cache. An evicted namespace restarts from 0.

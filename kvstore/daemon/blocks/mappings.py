@@ -12,8 +12,6 @@ from itertools import count
 from kvferry.kvstore import arena_locks
 from kvferry.kvstore.arena import Arena
 
-__all__ = ["Mappings"]
-
 log = logging.getLogger(__name__)
 
 _TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)

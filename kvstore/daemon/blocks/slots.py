@@ -26,18 +26,6 @@ from kvferry.transfer.plan import Offsets, Plan, plan
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, OwnerId
 
-__all__ = [
-    "BATCH_BYTES",
-    "GROUP_SECONDS",
-    "ProgressCallback",
-    "SlotBuffer",
-    "SlotBuffers",
-    "allocate_buffer",
-    "count_batch_slots",
-    "fill",
-    "ignore_progress",
-]
-
 BATCH_BYTES = 4 << 20
 """The target size in bytes of one batch of blocks that is copied between the pool's memory and a disk or object buffer."""
 GROUP_SECONDS = 0.05

@@ -34,7 +34,7 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon.blocks.ledger import GrantLedger, GrantNumbers, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantLedger, GrantNumbers
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
@@ -47,7 +47,7 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.grants import GrantState, GrantTable
 from kvferry.transfer.integrity.checksummer import Checks
 from kvferry.transfer.integrity.checksums import CHECKSUM_EVERY
-from kvferry.transfer.receive.windows import bind_expect_window
+from kvferry.transfer.receive.windows import Windows, bind_expect_window
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Bytes, Regions
 from kvferry.types import (
@@ -63,8 +63,6 @@ from kvferry.types import (
     prefill_owner,
     request_of,
 )
-
-__all__ = ["GrantNumbers", "PoolGeneration", "Store", "Windows", "refuse_receive", "require_whole_blocks"]
 
 log = logging.getLogger(__name__)
 

@@ -34,8 +34,6 @@ from kvferry.types import RequestId
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-__all__ = ["BlocksService", "Catalog"]
-
 audit = logging.getLogger("kvferry.audit")
 
 _EVICTION_BLOCKS = 1024  # Evicting this many takes about a millisecond.

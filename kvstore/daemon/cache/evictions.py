@@ -10,8 +10,6 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool.journal import Removed
 
-__all__ = ["EvictionFeed"]
-
 _POLL_SECONDS = 1.0
 # This many evicted keys make a message of 72 KiB.
 _MAX_KEYS = 4096

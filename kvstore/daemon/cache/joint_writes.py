@@ -20,8 +20,6 @@ from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.types import OwnerId
 
-__all__ = ["JointWrites"]
-
 log = logging.getLogger(__name__)
 
 # How long partly written blocks wait for the other ranks' shards before they are discarded. The wait is normally short, because

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import Acquire, Acquired, Lease, OpenGrant
 from kvferry.errors import InvalidRequestError, OverloadedError, Stage, Where, WrongRoleError
 from kvferry.handoff import Grant
@@ -29,7 +30,7 @@ from kvferry.kvstore.daemon.pools.state import PoolState
 from kvferry.kvstore.daemon.replication.puller import Puller
 from kvferry.kvstore.daemon.tiers.costs import MAX_READ_SECONDS, CostModel
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.kvstore.value_heads import Header, read_header
 from kvferry.types import BlockId, OwnerId, decode_owner, is_probe, request_of

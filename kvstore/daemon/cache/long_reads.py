@@ -10,9 +10,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.common.waiting import ignore_outcome
 from kvferry.errors import CancelledByCallerError, OverloadedError
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.types import OwnerId
 
 T = TypeVar("T")

@@ -20,13 +20,12 @@ from kvferry.common.supervisor import essential
 from kvferry.control import Attached
 from kvferry.errors import PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore.daemon.blocks.store import Store
-from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession, supports_order
+from kvferry.kvstore.daemon.pools.base import BasePool, supports_order
+from kvferry.kvstore.daemon.pools.state import WorkerSession
 from kvferry.kvstore.value_heads import HEADER_BYTES
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import WorkerInfo
 from kvferry.types import OwnerId, Role, decode_owner, membership_of, prefill_owner, request_of
-
-__all__ = ["Members"]
 
 _POLL_SECONDS = 0.1
 

@@ -26,8 +26,6 @@ from kvferry.types import Role
 if TYPE_CHECKING:  # The object tier needs an optional package, so it is not imported at run time.
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-__all__ = ["CachePool", "PrefetchOutcome"]
-
 
 @dataclass(eq=False, kw_only=True)
 class CachePool(BasePool):

@@ -29,8 +29,6 @@ from kvferry.transfer.protocol.wire import VERSION
 from kvferry.transfer.receive.acceptor import ACCEPTOR
 from kvferry.types import RequestId
 
-__all__ = ["Callers"]
-
 log = logging.getLogger(__name__)
 
 _MAX_CALLERS = 1024

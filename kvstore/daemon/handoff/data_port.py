@@ -20,8 +20,6 @@ from kvferry.node import Port, Refusal
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, parse_host_port
 from kvferry.transfer.protocol.wire import HEAD_BYTES, PATH_TEST, Hello, StartTls, decode, decode_head
 
-__all__ = ["DataPort", "wait_readable"]
-
 log = logging.getLogger(__name__)
 
 _MAX_PENDING = 1024

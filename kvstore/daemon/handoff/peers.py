@@ -39,8 +39,6 @@ from kvferry.transfer.protocol.sockets import parse_host_port, receive_into, set
 from kvferry.transfer.protocol.wire import VERSION, StartTls, encode
 from kvferry.types import DevicePath
 
-__all__ = ["Peers"]
-
 log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0

@@ -24,10 +24,8 @@ from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Record, StartPush
 from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.send.block_sends import BlockSend
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transport import TrafficClass
-
-__all__ = ["HandoffLog", "PoolPlane"]
 
 _FULL_QUEUE_SECONDS = 0.002
 

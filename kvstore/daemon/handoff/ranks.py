@@ -21,8 +21,6 @@ from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.types import decode_owner
 
-__all__ = ["RankChannel"]
-
 # The cause and peer of each failed KV load that still holds GPU blocks are cut to this many characters, so that a status response
 # with many such loads fits into one message.
 _MAX_TEXT = 300

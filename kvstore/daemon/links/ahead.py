@@ -25,8 +25,6 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.plan import require_compatible
 from kvferry.types import NodeAddress
 
-__all__ = ["LocalRank", "connect_ahead", "sends_to"]
-
 log = logging.getLogger(__name__)
 
 _LIST_SECONDS = 1.0

@@ -40,8 +40,6 @@ from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.watcher import WATCHER
 from kvferry.types import NodeAddress, Path
 
-__all__ = ["Prober", "describe_error"]
-
 _RPC_SECONDS = 2.0
 _GRANT_SECONDS = 6.0
 # A peer that wants to probe this sidecar waits up to this long for another peer's probe to end. Two probes at once would each

@@ -10,8 +10,6 @@ from zlib import crc32
 from kvferry.common.bounded import BoundedDict
 from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 
-__all__ = ["ProbeSchedule"]
-
 _MAX_HISTORY = 1024
 # Routers ask the sidecar to probe its links to peers, and those requests expire unless they are renewed. A probe that is still
 # waiting for its turn at expiry stays queued for at most this much longer.

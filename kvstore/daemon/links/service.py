@@ -37,8 +37,6 @@ from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.selection import rank_route
 from kvferry.types import Path, is_probe
 
-__all__ = ["LinkService"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T", Probe, SentTransfer)

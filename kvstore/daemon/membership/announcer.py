@@ -25,8 +25,6 @@ from kvferry.kvstore.order.loans import LOAN_SECONDS
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 
-__all__ = ["ANNOUNCE_SECONDS", "CHECK_SECONDS", "TTL_SECONDS", "Announcer", "Reporter"]
-
 log = logging.getLogger(__name__)
 
 ANNOUNCE_SECONDS = 2.0

@@ -18,8 +18,6 @@ from kvferry.proto.codec.call_stream import CallStream
 from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.types import NodeAddress
 
-__all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
-
 _CALL_SECONDS = 2.0
 _HTTP_SERVER = "http1.x server"  # gRPC's error contains this text when it has connected to a plain HTTP server.
 

@@ -24,8 +24,6 @@ from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
 
-__all__ = ["Exporter", "FabricMetrics"]
-
 log = logging.getLogger(__name__)
 
 _COMPLETE = "complete"

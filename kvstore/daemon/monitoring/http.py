@@ -15,8 +15,6 @@ from kvferry.common.host_addresses import warn_if_local_name
 from kvferry.common.listeners import open_listener
 from kvferry.errors import ConfigError
 
-__all__ = ["Response", "Routes", "json_response", "serve_http"]
-
 _MAX_HEADER_BYTES = 16 << 10
 _MAX_CONNECTIONS = 64
 _TIMEOUT_SECONDS = 10.0

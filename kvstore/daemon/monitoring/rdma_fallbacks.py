@@ -14,8 +14,6 @@ from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.efa import EFA_ADVICE, EFA_CAUSE
 from kvferry.types import Path
 
-__all__ = ["RdmaFallbacks"]
-
 _REMEMBER_SECONDS = 600.0
 _MAX_PEERS = 1024
 _ADVICE = "Test the link with `kvferry doctor --listen 0.0.0.0:7900` there and `kvferry doctor --peer HOST:7900` here."

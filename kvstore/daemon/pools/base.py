@@ -44,8 +44,6 @@ from kvferry.security import get_credentials
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
 
-__all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
-
 log = logging.getLogger(__name__)
 
 _MAX_BLOCKS = (1 << 31) - 2  # The native core numbers blocks with 32-bit integers.

@@ -9,8 +9,6 @@ from kvferry.errors import InternalError, PeerUnavailableError, Stage, Where
 from kvferry.node import NodeState
 from kvferry.types import NodeAddress
 
-__all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Lifecycle", "NodeEvent"]
-
 SETTLED_SECONDS = 1.5
 """How long a draining node must be idle before it stops.
 

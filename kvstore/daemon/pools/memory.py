@@ -27,7 +27,8 @@ from kvferry.kvstore.auto_sizes import create_store_arena
 from kvferry.kvstore.daemon.blocks.backing import ArenaBacking
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.blocks.growth import Growth
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.eviction import policy_of
@@ -51,8 +52,6 @@ from kvferry.transfer.verbs.steering import Steering
 from kvferry.transfer.verbs.watcher import WATCHER
 from kvferry.types import GrantId
 from kvferry.types import Path as DataPath
-
-__all__ = ["DeviceMemory", "PoolMemory", "find_nodes"]
 
 log = logging.getLogger(__name__)
 

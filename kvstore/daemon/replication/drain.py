@@ -16,8 +16,6 @@ from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.node import NodeState
 
-__all__ = ["Drain"]
-
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.25

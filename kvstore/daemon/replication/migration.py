@@ -34,8 +34,6 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import NodeAddress, OwnerId, Pin, PoolCounts
 
-__all__ = ["Migration"]
-
 log = logging.getLogger(__name__)
 
 # A prefix moves in steps, each with its own deadline. What has arrived when the drain ends is a shorter prefix, and still usable.

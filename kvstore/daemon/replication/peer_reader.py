@@ -33,8 +33,6 @@ from kvferry.stored import MissReason
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import NodeAddress
 
-__all__ = ["PeerReader", "StripedRead"]
-
 log = logging.getLogger(__name__)
 
 _DIRECTORY = "directory"

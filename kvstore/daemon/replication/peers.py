@@ -20,20 +20,6 @@ from kvferry.layout import Layout, differences
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.types import NodeAddress, NodeId, PoolCounts, Role
 
-__all__ = [
-    "HotPrefix",
-    "HotPrefixTracker",
-    "Offer",
-    "Stripe",
-    "can_use",
-    "choose_replica_target",
-    "find_replica_targets",
-    "plan_stripes",
-    "rank_sources",
-    "same_blocks",
-    "successors",
-]
-
 # The minimum saving in time that justifies striping a read over one more peer. Each peer costs about 2 ms of overhead.
 _EXTRA_PEER_SECONDS = 0.005
 # A read is divided among peers in integer time units (ticks), this many per second. Reading a block takes at least one tick.

@@ -27,8 +27,6 @@ from kvferry.kvstore.pool import prompts
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import NodeAddress, OwnerId
 
-__all__ = ["ReadServer"]
-
 _MAX_READ_SECONDS = 10.0  # This limit applies if the reader does not watch its progress.
 _MAX_READS = 32
 # With this many outgoing transfers in flight, the pool counts as busy, so prefixes that peers read from it are replicated sooner.

@@ -52,8 +52,6 @@ from kvferry.proto.codec import api, rpc
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.types import NodeAddress
 
-__all__ = ["Fetcher", "Replicator"]
-
 log = logging.getLogger(__name__)
 audit = logging.getLogger("kvferry.audit")
 

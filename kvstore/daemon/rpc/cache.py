@@ -33,8 +33,6 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import Shortcut
 from kvferry.types import OwnerId
 
-__all__ = ["CacheServices"]
-
 
 class CacheServices:
     """The handlers and background tasks that only a cache pool has: allocation, restores, replication and migration."""

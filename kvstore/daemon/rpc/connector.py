@@ -38,8 +38,6 @@ from kvferry.transfer.exchange.ticker import Ticker
 from kvferry.transfer.fabric.stalls import StallWatch
 from kvferry.types import RequestId, Role
 
-__all__ = ["ConnectorService"]
-
 _CALL_SECONDS = 30.0  # The timeout of a router's call that has none.
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0

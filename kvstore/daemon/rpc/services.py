@@ -19,7 +19,8 @@ from kvferry.kvstore.daemon.cache.admin import BlocksService
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.handoff.pulls import OnSent, PullAnswer, StorePull
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession
+from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.pools.state import WorkerSession
 from kvferry.kvstore.daemon.replication.drain import Drain
 from kvferry.kvstore.daemon.replication.puller import SendPull
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
@@ -29,8 +30,6 @@ from kvferry.node import NodeInfo, NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import make_immediate
 from kvferry.types import OwnerId, Role
-
-__all__ = ["PoolServices", "with_low_priority"]
 
 # A transfer of model weights first waits for KV transfers to end. The wait is limited to this many polls, because a busy sidecar
 # always has a KV transfer in progress.

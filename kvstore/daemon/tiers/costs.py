@@ -12,8 +12,6 @@ from kvferry.errors import Reason
 from kvferry.node import ReadCount
 from kvferry.types import NodeAddress, OwnerId, Path
 
-__all__ = ["READ_OVERHEAD_SECONDS", "Cost", "CostModel", "ReadCounters"]
-
 READ_OVERHEAD_SECONDS = 0.003
 """Fixed cost of a remote read: about 1.5 ms for the directory lookup, and as much for a small pull."""
 

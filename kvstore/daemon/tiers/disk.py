@@ -51,8 +51,6 @@ from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import DiskWrite, OwnerId
 
-__all__ = ["DiskTier"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

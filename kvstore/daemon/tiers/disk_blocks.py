@@ -48,8 +48,6 @@ from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, DiskWrite, OwnerId
 
-__all__ = ["THREADS", "DiskBlocks", "IndexState"]
-
 log = logging.getLogger(__name__)
 
 # With a write-back disk tier, the newest blocks, up to this fraction of the pool, are not written to disk yet. Older blocks are

@@ -23,8 +23,6 @@ from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, OwnerId
 
-__all__ = ["Restore"]
-
 
 @dataclass(eq=False)
 class Restore:

@@ -21,8 +21,6 @@ from kvferry.kvstore.disk.records import describe
 from kvferry.kvstore.disk.roots import erase_records, is_blank
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 
-__all__ = ["DiskRoots"]
-
 _CHECK_SECONDS = 1.0
 
 

@@ -11,8 +11,6 @@ from typing import TypeVar
 from kvferry.common.supervisor import restarting
 from kvferry.kvstore.daemon.threads import OwnThreads
 
-__all__ = ["DiskThreads"]
-
 R = TypeVar("R")
 
 

@@ -19,8 +19,6 @@ from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPOND
 from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 
-__all__ = ["Drives", "find_hung", "lock_working_folders"]
-
 log = logging.getLogger(__name__)
 
 # The errors that a dead, detached, full or corrupt file system returns. Other errors at start-up are the operator's to fix.

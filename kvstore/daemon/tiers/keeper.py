@@ -35,8 +35,6 @@ from kvferry.kvstore.pool.pin_file import SavedPin, format_pins, parse_pins
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, RetainedPrefixes
 from kvferry.types import OwnerId, Pin
 
-__all__ = ["Keeper"]
-
 log = logging.getLogger(__name__)
 
 _FILE = "pins"

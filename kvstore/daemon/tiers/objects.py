@@ -44,8 +44,6 @@ from kvferry.node import TierUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
 
-__all__ = ["ObjectTier"]
-
 log = logging.getLogger(__name__)
 
 # Assumed fixed latency of a restore: two S3 round trips.

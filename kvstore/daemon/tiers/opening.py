@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
     from kvferry.kvstore.objects.bucket import Bucket
 
-__all__ = ["list_disk_dirs", "open_tiers"]
-
 
 def open_tiers(
     config: DaemonConfig,

@@ -16,8 +16,6 @@ from kvferry.kvstore.daemon.tiers.costs import PrefetchOutcome
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.types import OwnerId
 
-__all__ = ["Prefetcher"]
-
 # Prefetches use at most a quarter of the restorer's concurrency, so that running requests can still restore.
 _MAX_AT_ONCE = 4
 # Prefetches may fill this fraction of the pool's blocks that are neither in use nor protected from eviction.

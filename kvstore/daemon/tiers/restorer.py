@@ -28,8 +28,6 @@ from kvferry.types import OwnerId, request_of
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-__all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
-
 _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024
 _RETRY_SECONDS = 0.02

@@ -21,8 +21,6 @@ from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.disk.heartbeat import run_with_listener
 from kvferry.kvstore.disk.stripes import Drive
 
-__all__ = ["HANG_SECONDS", "NOT_RESPONDING", "WatchedDrive"]
-
 T = TypeVar("T")
 
 HANG_SECONDS = 5.0

@@ -20,9 +20,7 @@ from kvferry.handoff import Grant
 from kvferry.kvstore.daemon.transfers.push_queues import PushQueues
 from kvferry.transfer.native import Doorbell, create_doorbell
 from kvferry.transfer.send.doorbell import announcements
-from kvferry.transfer.send.link import Handoff
-
-__all__ = ["DoorbellReader"]
+from kvferry.transfer.send.handoff import Handoff
 
 log = logging.getLogger(__name__)
 

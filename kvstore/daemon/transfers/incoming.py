@@ -12,8 +12,6 @@ from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.types import BlockId, Epoch, GrantId
 
-__all__ = ["IncomingTransfers"]
-
 T = TypeVar("T")
 
 

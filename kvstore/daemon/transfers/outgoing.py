@@ -31,11 +31,9 @@ from kvferry.transfer.engine import Engine
 from kvferry.transfer.integrity.checksums import without_checksums
 from kvferry.transfer.plan import Blocks
 from kvferry.transfer.send.block_sends import BlockSend
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import BlockId, NodeAddress, OwnerId, Path, RequestId
-
-__all__ = ["OutgoingTransfers", "SendObserver", "log_handoff"]
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,6 @@ from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.handoff import Grant, PagesReady
 from kvferry.transfer.send.doorbell import Announcement, Kind
 
-__all__ = ["EARLY_SECONDS", "MAX_EARLY", "MAX_WAITING", "PushQueues", "clip_span"]
-
 EARLY_SECONDS = 5.0
 """A worker may report KV pages as ready before its RPC to start their transfer arrives. Such reports are kept this long."""
 

@@ -14,8 +14,6 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["ReuseModel"]
-
 Floats = NDArray[np.float64]
 Ints = NDArray[np.intp]
 

@@ -18,8 +18,6 @@ from kvferry.kvstore.eviction.adaptive.guard import LruGuard
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 from kvferry.kvstore.eviction.adaptive.visits import MAX_TURNS, Visit, VisitLog
 
-__all__ = ["SHAPE", "History", "Visit"]
-
 
 class _Kind(IntEnum):
     REUSED = 0

@@ -21,8 +21,6 @@ from kvferry.kvstore.eviction.adaptive.history import SHAPE, Group, History
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.native_pool import Ranking, Table
 
-__all__ = ["Adaptive"]
-
 # The eviction policy's clock advances by at least this much whenever a request releases blocks. Requests of a replayed trace with
 # coarse timestamps would otherwise seem simultaneous, and the policy could not learn the time until reuse.
 _MIN_TICK_SECONDS = 0.01

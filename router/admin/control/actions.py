@@ -21,8 +21,6 @@ from kvferry.router.admin.control.search import Match, find_prefix, parse_digits
 from kvferry.stored import LocatedBlocks
 from kvferry.types import NodeId, Pin
 
-__all__ = ["drain", "evict", "migrate", "pin", "unpin"]
-
 _DEFAULT_DRAIN_SECONDS = 60.0
 # A node that has not reported completion this long after the drain timeout is considered hung.
 _GRACE_SECONDS = 10.0

@@ -19,8 +19,6 @@ from kvferry.router.misses.causes import Cause
 from kvferry.stored import STORE_SOURCES, Lookup, LookupPart, MissReason
 from kvferry.types import RequestId, Role
 
-__all__ = ["explain_request"]
-
 _TIER_NAMES = {"disk": "disk", "peer": "another instance", "objects": "the object store"}
 
 

@@ -23,8 +23,6 @@ from kvferry.router.admin.control.statuses import StatusReader, Target, count_ha
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.types import Role
 
-__all__ = ["Fleet", "Member", "Pool", "Tokenize", "fan_out", "get_instance_name", "list_pools"]
-
 Q = TypeVar("Q")
 A = TypeVar("A")
 

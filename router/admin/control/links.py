@@ -15,8 +15,6 @@ from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.series import LinkSeries
 from kvferry.router.links.tracker import LinkTracker
 
-__all__ = ["get_links", "probe_links"]
-
 _DEFAULT_SIDECARS = 16
 _MAX_SIDECARS = 64
 _DEFAULT_PEERS = 7

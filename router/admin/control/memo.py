@@ -10,8 +10,6 @@ from typing import Any, Generic, TypeVar
 from kvferry.common.waiting import shield
 from kvferry.errors import OverloadedError
 
-__all__ = ["Memo"]
-
 T = TypeVar("T")
 
 

@@ -14,8 +14,6 @@ from kvferry.layout import render_differences
 from kvferry.node import WorkerInfo
 from kvferry.stored import LookupPart, MissReason
 
-__all__ = ["Guess", "Sighting", "guesses", "refined"]
-
 
 @dataclass(frozen=True, slots=True)
 class Guess:

@@ -8,8 +8,6 @@ from typing import Protocol, TypeVar
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["MAX_PAGE_SIZE", "PagedRequest", "PagedResponse", "parse_page", "take_page"]
-
 T = TypeVar("T")
 
 MAX_PAGE_SIZE = 1000

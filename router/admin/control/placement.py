@@ -21,8 +21,6 @@ from kvferry.router.admin.control.paging import parse_page, take_page
 from kvferry.router.admin.control.search import parse_digits
 from kvferry.stored import MapBlocks, StoredPrompt, StoredPrompts, TierMap
 
-__all__ = ["get_block_map", "list_prefixes"]
-
 _MAX_TOTAL_CELLS = 1 << 16
 _ROWS_PER_SLICE = 2048
 

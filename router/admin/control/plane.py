@@ -20,8 +20,6 @@ from kvferry.router.admin.control import actions, erasing, explain, placement, s
 from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.paging import take_page
 
-__all__ = ["ACTIONS", "ControlPlane"]
-
 log = logging.getLogger(__name__)
 
 _Action = Callable[[Fleet, Any, pb.Operation], Awaitable[None]]

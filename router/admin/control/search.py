@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 
 from kvferry.common.prefixes.lookahead_keys import join_salt, shift_prompt, split_salt
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.client_salts import is_client_salt, make_client_salt
 from kvferry.errors import InvalidRequestError, KvferryError, UnknownModelError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names, is_derived
@@ -22,11 +23,8 @@ from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out, get
 from kvferry.router.admin.control.sglang_pages import name_pages
 from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
-from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
 from kvferry.types import Role
-
-__all__ = ["Match", "find_prefix", "find_replicas", "locate_prefix", "parse_digits"]
 
 _CALL_SECONDS = 5.0
 _Failures = list[pb.InstanceFailure]

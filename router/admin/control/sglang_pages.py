@@ -9,8 +9,6 @@ from itertools import chain, pairwise
 
 from kvferry.common.protocol.withdrawals import SGLANG_LABEL
 
-__all__ = ["name_pages"]
-
 
 def name_pages(
     tokens: Sequence[int], page_size: int, cache_salt: str, *, has_lookahead: bool = False, withdrawal_salt: str = ""

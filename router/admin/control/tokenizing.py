@@ -11,8 +11,6 @@ from kvferry.node import WorkerInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Fleet, Member, list_pools
 
-__all__ = ["tokenize"]
-
 
 async def tokenize(fleet: Fleet, members: Sequence[Member], model: str, query: pb.PrefixQuery) -> Sequence[int]:
     """Return the token IDs of the query's text. Raises KvferryError."""

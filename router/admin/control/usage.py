@@ -13,8 +13,6 @@ from kvferry.router.admin.control.fleet import Fleet, Member, Pool, list_pools
 from kvferry.router.admin.control.paging import take_page
 from kvferry.types import PoolCounts, request_of
 
-__all__ = ["describe_member", "list_holds", "list_instances", "list_tenants"]
-
 _ENGINE_NOTES = {
     True: "Positions are not the engine's block IDs, and age counts from when the latest block nearby was stored. "
     "If the engine has only KV events, blocks from before the router started are missing.",

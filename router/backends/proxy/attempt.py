@@ -18,7 +18,7 @@ from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, VERSIO
 from kvferry.common.protocol.wanted_weights import REQUIRED_HEADER
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
-from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
+from kvferry.router.api.bulk import MAX_INLINE_BYTES
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import EngineCrashedError, quote_response
@@ -48,10 +48,9 @@ from kvferry.router.fleet.blame import (
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads import sse
 from kvferry.router.payloads.bodies import find_message, has_final_event, is_json, is_set
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Ending
-
-__all__ = ["ProxyAttempt"]
 
 M = TypeVar("M", bound=ProxyMonitor)
 

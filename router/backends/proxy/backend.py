@@ -43,8 +43,6 @@ from kvferry.router.scheduling.peers.messages import Route
 from kvferry.router.shared.state import HOUR
 from kvferry.types import RequestId, Role
 
-__all__ = ["ProxyBackend"]
-
 M = TypeVar("M", bound=ProxyMonitor)
 
 _CALL_SECONDS = 2.0

@@ -14,15 +14,12 @@ from kvferry.common.protocol.retries import BAD_PREFIX
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.router.api.auth import EngineKey
-from kvferry.router.api.bulk import Outgoing
-from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.http.session import Session, WebSocket
 from kvferry.router.fleet.blame import BadPrefixError, EngineError, PausedError, UnexplainedError
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.bodies import parse, write
-
-__all__ = ["Client", "EngineCrashedError", "filter_headers", "quote_response"]
+from kvferry.router.payloads.spliced import Outgoing
 
 _DETOKENIZE_SECONDS = 10.0
 _MAX_QUOTED_BYTES = 1000

@@ -11,8 +11,6 @@ from kvferry.common.protocol.trails import SILENT_HEAD
 from kvferry.router.payloads import sse
 from kvferry.router.payloads.bodies import has_final_event
 
-__all__ = ["TYPED_EVENT_PATHS", "EndDetector", "has_last_event"]
-
 TYPED_EVENT_PATHS = ("/v1/messages", "/v1/responses")
 """The APIs whose events have types, and whose streams end with one of those instead of ``[DONE]``."""
 

@@ -16,8 +16,6 @@ from kvferry.router.api.exchange import Exchange
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.flight import Progress
 
-__all__ = ["KEEP_ALIVE"]
-
 KEEP_ALIVE = b": keep-alive\n\n"
 
 _BLANK_LINE = b"\n\n"

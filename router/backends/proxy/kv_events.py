@@ -23,8 +23,6 @@ from kvferry.security import is_loopback
 if TYPE_CHECKING:
     from zmq.asyncio import Socket
 
-__all__ = ["CacheMirror", "resolve_endpoint"]
-
 log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 3 << 14  # A subscription takes one, and its monitor two.

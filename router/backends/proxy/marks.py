@@ -7,8 +7,6 @@ from typing import Any, Protocol
 
 from kvferry.router.fleet.instances import Pair
 
-__all__ = ["Mark", "Sampler"]
-
 
 @dataclass(slots=True)
 class Mark:

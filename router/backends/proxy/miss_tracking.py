@@ -39,8 +39,6 @@ from kvferry.types import RequestId
 if TYPE_CHECKING:
     from kvferry.router.misses.prompts import Prompt
 
-__all__ = ["MissLedger", "MissTracker"]
-
 log = logging.getLogger(__name__)
 
 _LOOKUP_SECONDS = 1.0

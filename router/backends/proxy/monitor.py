@@ -36,8 +36,6 @@ from kvferry.router.scheduling.ranks import RankLoads
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import DevicePath, Role
 
-__all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
-
 DIAGNOSIS_SECONDS = 1.0
 """How long a failed request waits for a check of its instance."""
 

@@ -26,8 +26,6 @@ from kvferry.router.backends.proxy.http.response import Source
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.request.run import Run
 
-__all__ = ["NATIVE_RELAY", "NativeRelay", "NativeStream"]
-
 log = logging.getLogger(__name__)
 
 # Waking a thread costs about as much as relaying a token, so one thread is filled before the next is used.

@@ -7,8 +7,6 @@ from collections.abc import Callable, Sequence
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.fleet.engine_cache import EngineCache
 
-__all__ = ["InstanceMirror"]
-
 
 class InstanceMirror:
     """Subscriptions to the publisher of each rank, which together keep ``cache`` current."""

@@ -14,8 +14,6 @@ from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
 from kvferry.router.scheduling.ranks import RankHistory
 
-__all__ = ["RANK_HEADER", "RankAssignment"]
-
 RANK_HEADER = "x-data-parallel-rank"
 
 # How vLLM and SGLang refuse a rank that elastic scaling has removed.

@@ -30,8 +30,6 @@ from kvferry.router.backends.proxy.request import COMPLETION_PATHS, GENERATING_P
 from kvferry.router.fleet.blame import EngineError, EngineTimeoutError
 from kvferry.router.payloads.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 
-__all__ = ["adopt_request_id", "build_headers", "serve"]
-
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
 _MAX_MODEL_CHARS = 256

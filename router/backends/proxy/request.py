@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 import msgspec
 
 from kvferry.errors import NoWorkersError
-from kvferry.router.api.bulk import Outgoing, offload
+from kvferry.router.api.bulk import offload
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.proxy.aborts.names import Names
 from kvferry.router.backends.proxy.backend import ProxyBackend
@@ -35,13 +35,12 @@ from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.prompts import split
 from kvferry.router.payloads.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.payloads.raw import outline
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.router.request.backend import Attempt
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.request.remainder import deduct_output
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.policy import Demand
-
-__all__ = ["COMPLETION_PATHS", "Call", "ProxyRequest"]
 
 B = TypeVar("B", bound=ProxyBackend[Any])
 

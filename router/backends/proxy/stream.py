@@ -13,8 +13,6 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.http.response import Lend, Response, Shortcut
 from kvferry.router.payloads import sse
 
-__all__ = ["read_events"]
-
 
 async def read_events(
     response: Response, forward: Callable[[bytes], bool], lend: Lend | None = None

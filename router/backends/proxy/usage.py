@@ -9,8 +9,6 @@ from typing import Any
 
 import msgspec
 
-__all__ = ["Counts", "adopt_prompt_usage", "count", "find_trailing_usage", "find_usage"]
-
 _MAX_USAGE_BYTES = 4096
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 _CACHE_COUNTS = re.compile(rb'"cache(?:d|_read_input|_creation_input)_tokens": ?\d')

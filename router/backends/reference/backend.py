@@ -26,8 +26,6 @@ from kvferry.router.request.run import Run
 from kvferry.router.scheduling.index import Index
 from kvferry.types import PROBE_PREFIX, NodeAddress, Role
 
-__all__ = ["ReferenceBackend"]
-
 _TOKENIZER_SECONDS = 60.0
 _PROBE_SECONDS = 30.0
 _PROBE_TOKENS = 2

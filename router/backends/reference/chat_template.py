@@ -20,8 +20,6 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from kvferry.errors import ModelFilesError
 
-__all__ = ["ChatTemplate", "find_template"]
-
 _SPECIAL = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 
 

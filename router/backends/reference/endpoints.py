@@ -15,7 +15,7 @@ from kvferry.common.protocol.generation import FinishReason, Token
 from kvferry.errors import OverloadedError, Stage, Where
 from kvferry.node import WorkerInfo
 from kvferry.router.api.errors import json_response
-from kvferry.router.api.exchange import DONE, Endpoint, Exchange
+from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.api.request_ids import read_request_id
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job, prompt_ids, sampling
@@ -23,9 +23,8 @@ from kvferry.router.backends.reference.replies import ChatReply, CompletionReply
 from kvferry.router.backends.reference.schema import ChatBody, CompletionBody, parse_body
 from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
+from kvferry.router.payloads.sse import DONE
 from kvferry.router.request.run import Run
-
-__all__ = ["create", "tokenize", "usage"]
 
 _MAX_INLINE_BYTES = 32 << 10
 _MAX_CONCURRENT_TOKENIZE = 8

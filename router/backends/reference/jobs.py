@@ -13,8 +13,6 @@ from kvferry.keys import Namespace
 from kvferry.router.backends.reference.schema import ChatBody, CompletionBody
 from kvferry.router.backends.reference.tokenizer import ModelText
 
-__all__ = ["Job", "names_directory", "prompt_ids", "sampling"]
-
 _DEFAULT_COMPLETION_TOKENS = 16
 
 

@@ -9,8 +9,6 @@ from typing import Any, Protocol
 
 from kvferry.common.protocol.generation import FinishReason, Token
 
-__all__ = ["ChatReply", "CompletionReply", "Reply"]
-
 Shown = Callable[[int], tuple[str, bytes | None]]
 """Returns the text and bytes of a token ID for a logprobs entry."""
 

@@ -34,8 +34,6 @@ from kvferry.router.scheduling.policy import Demand
 from kvferry.transfer.plan import require_same_fingerprint
 from kvferry.types import RequestId
 
-__all__ = ["ReferenceRequest"]
-
 log = logging.getLogger(__name__)
 
 _OPEN_GRANT_SECONDS = 5.0

@@ -24,8 +24,6 @@ from pydantic_core import PydanticCustomError
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.tenants import MAX_NAMESPACE
 
-__all__ = ["MAX_NAMESPACE", "ChatBody", "CompletionBody", "Message", "StreamOptions", "parse_body"]
-
 _MAX_STOPS = 4
 _MAX_STOP_CHARACTERS = 1024
 _MAX_TOKEN = 2**31 - 1

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 from kvferry.common.protocol.generation import FinishReason, Token
 
-__all__ = ["Decode", "Detokenizer", "Piece", "StopFilter", "TextStream"]
-
 Decode = Callable[[Sequence[int]], str]
 """Converts token IDs to text, skipping special tokens. Incomplete UTF-8 sequences become U+FFFD."""
 

@@ -18,8 +18,6 @@ from kvferry.node import WorkerInfo
 from kvferry.router.backends.reference.chat_template import ChatTemplate, find_template
 from kvferry.router.backends.reference.schema import Message
 
-__all__ = ["ModelText", "Tokenizers", "load"]
-
 log = logging.getLogger(__name__)
 
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"

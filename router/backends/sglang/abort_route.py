@@ -13,8 +13,8 @@ from typing import Any
 from aiohttp import web
 from msgspec import Struct
 
-from kvferry.router.api.auth import AccessError, KeyRole
 from kvferry.router.api.exchange import Exchange
+from kvferry.router.api.keys import AccessError, KeyRole
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.aborts import calls
 from kvferry.router.backends.proxy.aborts.names import Names, count_prompts

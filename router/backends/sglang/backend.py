@@ -18,8 +18,6 @@ from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.payloads.bodies import write
 from kvferry.types import Role
 
-__all__ = ["SglangBackend"]
-
 ABORT_PATH = "/abort_request"
 
 _SUSPENSION_SECONDS = 3.0

@@ -9,10 +9,8 @@ from typing import Any
 from kvferry.common.protocol.audits import PARAM
 from kvferry.errors import InvalidRequestError
 from kvferry.router.backends.proxy.failover.dialect import Dialect
-from kvferry.router.payloads.bodies import is_batch, splice
+from kvferry.router.payloads.bodies import splice
 from kvferry.router.payloads.spliced import Outgoing
-
-__all__ = ["DIALECT", "add_order", "build_pair", "is_batch", "sanitize"]
 
 # These name other requests' hand-offs, or addresses to which the engine would connect.
 _ROUTING_FIELD = re.compile(r"(bootstrap|encoder)_.*|.*_transfer_params|decode_tp_size|http_worker_ipc|kv_hints")

@@ -22,8 +22,6 @@ from kvferry.router.backends.sglang.request import SCORING_PATHS, SPLIT_PATHS, S
 from kvferry.router.payloads.bodies import parse, read, write
 from kvferry.router.payloads.raw import release
 
-__all__ = ["create"]
-
 _TEXT_PATHS = (
     *("/tokenize", "/detokenize", "/v1/tokenize", "/v1/detokenize", "/v1/messages/count_tokens"),
     *("/parse_function_call", "/separate_reasoning"),

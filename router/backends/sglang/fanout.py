@@ -14,8 +14,6 @@ from kvferry.router.backends.sglang import samples
 from kvferry.router.backends.sglang.request import SglangRequest
 from kvferry.router.request.suspicion import Samples
 
-__all__ = ["Fanout"]
-
 _MAX_RUNNING = 16
 
 

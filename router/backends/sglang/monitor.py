@@ -36,8 +36,6 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
-__all__ = ["Monitor"]
-
 # SGLang reports a pause before the step ends whose requests it aborts. Their responses get this long to arrive.
 _ABORT_SECONDS = 2.0
 _CHECK_SECONDS = 5.0

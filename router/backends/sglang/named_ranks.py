@@ -8,8 +8,6 @@ from typing import Any
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["PREFILL_RANK", "RANK", "resolve"]
-
 RANK = "routed_dp_rank"
 PREFILL_RANK = "disagg_prefill_dp_rank"
 

@@ -12,8 +12,6 @@ from kvferry.router.backends.sglang.bodies import DECODE_ONLY_FIELDS
 from kvferry.router.backends.sglang.token_outputs import HIDDEN_STATES, make_refusal
 from kvferry.router.payloads.bodies import edit_events, is_set, parse, write
 
-__all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
-
 _DONE = b"data: [DONE]\n\n"
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _IDENTITY = ("id", "object", "created", "model")

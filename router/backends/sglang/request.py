@@ -14,7 +14,6 @@ from kvferry.common.protocol.retries import PAUSED, RETRY_HEADER
 from kvferry.common.protocol.trails import Feature, Withheld
 from kvferry.common.waiting import shield
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
-from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
@@ -27,13 +26,12 @@ from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_aborted_early, is_needed
 from kvferry.router.fleet.blame import EngineTimeoutError, PausedError
 from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
-from kvferry.router.payloads.bodies import find_message, is_set, splice
+from kvferry.router.payloads.bodies import find_message, is_batch, is_set, splice
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Ending
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import RequestId
-
-__all__ = ["SPLIT_PATHS", "SglangRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 SCORING_PATHS = ("/v1/score", "/v1/rerank", "/v1/decisions", "/v1/systemone")
@@ -109,7 +107,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             return replace(demand, sibling_prefill=sibling, hit_ratios={**demand.hit_ratios, sibling: 1.0})
         if not splits or self._backend.history is None or self.is_resumed:
             return demand
-        if self.is_sample or bodies.is_batch(self.call.body):
+        if self.is_sample or is_batch(self.call.body):
             self._backend.prefixes.count_unsupported(demand.model)
             return self._add_homes(demand)
         refined = await prefixes.refine(self._backend, demand, self.call)
@@ -134,7 +132,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     def _find_trail_obstacle(self) -> str | None:
         if name := next((each for each in _UNRECORDED_OUTPUTS if is_set(self.call.body, each)), None):
             return f"the request sets {name}"
-        return "the request has several prompts" if bodies.is_batch(self.call.body) else super()._find_trail_obstacle()
+        return "the request has several prompts" if is_batch(self.call.body) else super()._find_trail_obstacle()
 
     def _create_attempt(self, pair: Pair) -> _Attempt:
         # Until a request has output, only its first prefill's response has the details of its prompt.
@@ -163,7 +161,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if self.first_sample and not self.visited and pair.prefill.name == self._find_sibling_prefill():
             name = pair.prefill.name
             attempt.named[name] = self.first_sample._ranks.get(name, attempt.named[name])
-        if flight and self._backend.history is not None and not bodies.is_batch(call.body):
+        if flight and self._backend.history is not None and not is_batch(call.body):
             attempt.ranks.assign(flight, self._prefixes, attempt.named)
         if call.audit:
             attempt.ranks.follow(call.audit)
@@ -367,7 +365,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             self._is_answered = True
             name = self._offer.name if self._offer else str(self._room)
             source = self._backend.monitors.get(self._run.position.origin or "") if self._offer else self._monitors[self._prefill]
-            if source and (sidecar := source.instance.node) and not bodies.is_batch(self._call.body):
+            if source and (sidecar := source.instance.node) and not is_batch(self._call.body):
                 self._report = self._backend.request_report(source, RequestId(name), sidecar.control)
                 self._feedback.expect_report(self._report)
         await self._collect_report(output, last=last)

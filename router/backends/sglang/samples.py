@@ -9,11 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.sglang.bodies import is_batch
-from kvferry.router.payloads.bodies import parse, write
+from kvferry.router.payloads.bodies import is_batch, parse, write
 from kvferry.router.payloads.sse import DONE, split_event, split_events
-
-__all__ = ["StreamJoiner", "join", "split"]
 
 _MAX_SAMPLES = 128
 _SEED_STRIDE = 0x9E3779B97F4A7C15  # SGLang's step between the seeds of a request's samples.

@@ -10,10 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.sglang.bodies import is_batch
-from kvferry.router.payloads.bodies import is_set
-
-__all__ = ["HIDDEN_STATES", "ROUTED_EXPERTS", "adapt", "check", "make_refusal"]
+from kvferry.router.payloads.bodies import is_batch, is_set
 
 HIDDEN_STATES = "return_hidden_states"
 ROUTED_EXPERTS = "return_routed_experts"

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["HIDES_ABORTS", "find_abort"]
-
 HIDES_ABORTS = "/v1/responses"
 """The route on which an aborted response looks complete. Only the engine's abort counter tells them apart."""
 

@@ -15,7 +15,7 @@ from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_
 from kvferry.common.waiting import shield
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
-from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
+from kvferry.router.api.bulk import MAX_INLINE_BYTES
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.proxy.aborts.responses import build_aborted
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
@@ -36,6 +36,7 @@ from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.fleet.blame import RefusedError, RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads.bodies import is_set
+from kvferry.router.payloads.spliced import Outgoing
 from kvferry.router.request import steps
 from kvferry.router.request.backend import Ending
 from kvferry.router.request.move import Move

@@ -35,8 +35,6 @@ from kvferry.router.scheduling.policy import Demand, Failures, Flight
 from kvferry.router.shared.state import DAY
 from kvferry.types import RequestId, Role
 
-__all__ = ["VllmBackend"]
-
 log = logging.getLogger(__name__)
 
 ABORT_PATH = "/inference/v1/abort_requests"

@@ -8,26 +8,10 @@ from typing import Any
 
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.usage import find_usage
-from kvferry.router.payloads.bodies import is_set, parse, read, serialize_prompt, splice, write
+from kvferry.router.payloads.bodies import is_set, parse, splice, write
 from kvferry.router.payloads.raw import Raw, outline
 from kvferry.router.payloads.spliced import Outgoing
 from kvferry.types import RequestId
-
-__all__ = [
-    "DIALECT",
-    "drop_transfer_params",
-    "find_aggregation_reason",
-    "for_decode",
-    "for_prefill",
-    "has_several_prompts",
-    "is_transfer_field",
-    "keepers",
-    "limit_to_one_token",
-    "params_in",
-    "read",
-    "read_prefill",
-    "serialize_prompt",
-]
 
 DIALECT = Dialect(
     paths=("/v1/completions", "/v1/chat/completions"),

@@ -13,6 +13,7 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.errors import json_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.vllm import (
     abort_route,
     bodies,
@@ -25,12 +26,10 @@ from kvferry.router.backends.vllm import (
     stored_responses,
 )
 from kvferry.router.backends.vllm.backend import ABORT_PATH, VllmBackend
-from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
+from kvferry.router.backends.vllm.request import SPLIT_PATHS, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
-from kvferry.router.payloads.bodies import MAX_PARSED_BYTES
+from kvferry.router.payloads.bodies import MAX_PARSED_BYTES, read
 from kvferry.router.payloads.raw import outline, release
-
-__all__ = ["create"]
 
 _SALTED_PATHS = (
     *SPLIT_PATHS,
@@ -109,7 +108,7 @@ def _parse_stored(path: str, exchange: Exchange) -> Call:
 
 def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
     """Check and edit a JSON body. Like :func:`_parse_form`, this may run in a thread."""
-    body = bodies.read(raw)
+    body = read(raw)
     if path == invocations.PATH:
         path = invocations.choose_path(body, exchange.headers)
         if adapter := exchange.headers.get(invocations.ADAPTER_HEADER):

@@ -17,8 +17,6 @@ from urllib.parse import quote
 from kvferry.errors import InvalidRequestError
 from kvferry.router.payloads.spliced import Piece, Spliced
 
-__all__ = ["Field", "read", "write"]
-
 _MAX_FIELDS = 1000
 _MAX_HEADER_BYTES = 4096
 _NAME = re.compile(r"[\w.\[\]-]+", re.ASCII)

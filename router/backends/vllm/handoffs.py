@@ -9,8 +9,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-__all__ = ["HandoffHealth"]
-
 _MAX_CONSECUTIVE_LOSSES = 8
 
 

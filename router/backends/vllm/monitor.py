@@ -52,8 +52,6 @@ from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
-__all__ = ["Monitor"]
-
 _CHECK_SECONDS = 5.0
 _CANARY_SECONDS = 2.0
 _PAUSE_CHECK_SECONDS = 0.5

@@ -16,8 +16,6 @@ from typing import Any
 from kvferry.router.scheduling.flight import Flight
 from kvferry.router.scheduling.history import MIN_FULL_HIT_RATIO
 
-__all__ = ["DispatchPlan", "Overlap", "is_at"]
-
 # A longer prefill is overlapped only for its last seconds, or for this multiple of its predicted transfer time if that is more.
 _MIN_OVERLAP_SECONDS = 10.0
 _TRANSFER_MARGIN = 1.5

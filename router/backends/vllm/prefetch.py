@@ -22,8 +22,6 @@ from kvferry.router.scheduling.policy import Demand
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import NodeAddress
 
-__all__ = ["Prefetcher", "QueuedPrefetch"]
-
 log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 1.0

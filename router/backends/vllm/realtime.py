@@ -16,8 +16,6 @@ from kvferry.router.api.headers import filter_headers, is_utf8
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.scheduling.policy import Failures
 
-__all__ = ["PATH", "relay"]
-
 PATH = "/v1/realtime"
 
 # Each of the two connections negotiates these by itself, and the body of a refusal is the router's.

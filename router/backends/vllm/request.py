@@ -18,8 +18,6 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.payloads.bodies import is_batch
 from kvferry.router.scheduling.demand import MAX_LOOKUP_AGE_SECONDS, Demand
 
-__all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
-
 SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v1/generate")
 
 _CONVERSATION_PATHS = ("/v1/chat/completions", "/v1/responses", "/v1/messages")

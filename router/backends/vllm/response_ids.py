@@ -9,8 +9,6 @@ from __future__ import annotations
 import hashlib
 import re
 
-__all__ = ["build_id", "is_owner"]
-
 _BOUND_ID = re.compile(r"resp_([0-9a-f]{32})_([0-9a-f]{16})[0-9a-f]{12}")
 
 

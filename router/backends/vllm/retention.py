@@ -8,8 +8,6 @@ from typing import Any
 from kvferry.common.values import parse_duration
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["read_retention"]
-
 # The providers' lifetimes for a hint that names no time.
 _IN_MEMORY_SECONDS = _EPHEMERAL_SECONDS = 300.0
 _BREAKPOINT_SECONDS = 1800.0

@@ -18,8 +18,6 @@ from tests.benchmarks.audit.config import PRECISIONS, BenchAuditConfig
 from tests.benchmarks.audit.samples import BLOCK_TOKENS, HEALTHY_SETUPS, Subject
 from tests.benchmarks.audit.trials import Trials, count_outcomes
 
-__all__ = ["run"]
-
 _RECOMMENDED_RATE = 0.005
 _NUM_REPLAYED = 50_000
 

@@ -15,8 +15,6 @@ from tests.benchmarks.dashboard.config import BenchDashboardConfig
 from tests.benchmarks.dashboard.fleet import SimulatedCluster, simulated_cluster
 from tests.benchmarks.dashboard.paint import launch_browser, open_page
 
-__all__ = ["run"]
-
 # The calls of the placement view, with the largest map that the API returns and a full page of prefixes.
 _UPDATE: dict[str, dict[str, int]] = {
     "GetCluster": {},

@@ -8,8 +8,6 @@ from kvferry.common.options import option
 from kvferry.common.values import parse_duration
 from kvferry.config import Common
 
-__all__ = ["BenchDashboardConfig"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class BenchDashboardConfig(Common):

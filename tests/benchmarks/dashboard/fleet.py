@@ -35,8 +35,6 @@ from kvferry.security.members import use_local_credentials
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Pin, RequestId, Role, decode_owner, prefill_owner
 
-__all__ = ["SimulatedCluster", "simulated_cluster"]
-
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.BFLOAT16, block_tokens=16, blocks=1)
 _WORKER = WorkerInfo(Role.STORE, "simulated", "simulated", "", 4096, _LAYOUT, Fingerprint("simulated", "1", "bfloat16"))
 _TENANTS = tuple(map(Namespace, ("", "agents", "batch", "chat", "code", "search")))

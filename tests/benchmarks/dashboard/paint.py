@@ -12,8 +12,6 @@ from kvferry.errors import ConfigError
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-__all__ = ["launch_browser", "open_page"]
-
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 _TIMEOUT_MS = 120_000
 # The page sets the mark while it draws the maps. The next animation frame starts after they have been painted.

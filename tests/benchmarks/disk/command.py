@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.interrupts import run_interruptibly
-from kvferry.common.options import format_size
+from kvferry.common.values import format_size
 from kvferry.control import Acquire, Acquired, Empty, Seal
 from kvferry.errors import ConfigError, InternalError
 from kvferry.keys import BlockKey, Fingerprint
@@ -41,8 +41,6 @@ from kvferry.workers.attachment import attach_memory
 from kvferry.workers.session.embedded import EmbeddedSidecar
 from tests.benchmarks.disk.config import BenchDiskConfig
 from tests.benchmarks.disk.index import measure_index
-
-__all__ = ["DiskRow", "run"]
 
 R = TypeVar("R")
 

@@ -10,8 +10,6 @@ from kvferry.common.options import option
 from kvferry.common.values import parse_size
 from kvferry.config import Common
 
-__all__ = ["BenchDiskConfig"]
-
 _workload = partial(option, group="workload")
 
 

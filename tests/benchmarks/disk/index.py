@@ -19,8 +19,6 @@ from kvferry.kvstore.disk.rows import CHUNK_SLOTS, KEY, PARENT, ROW_WORDS, TENAN
 from kvferry.kvstore.eviction.adaptive.history import SHAPE
 from kvferry.kvstore.pool.journal import Stored
 
-__all__ = ["IndexFigures", "measure_index"]
-
 _PREFIX_BLOCKS = 64
 _NUM_PREFIXES = 200
 _TICK_SECONDS = 0.001

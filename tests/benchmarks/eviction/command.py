@@ -24,8 +24,6 @@ from kvferry.types import Eviction
 from tests.benchmarks.eviction.config import BenchEvictionConfig
 from tests.benchmarks.eviction.replay import clairvoyant_hits, fifo_hits, pool_hits, replay
 
-__all__ = ["Prediction", "Row", "run"]
-
 _CHECKED_FACTORS = (0.5, 2.0)
 
 

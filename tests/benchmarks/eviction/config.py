@@ -10,8 +10,6 @@ from kvferry.common.options import option
 from kvferry.common.values import parse_duration, size_list
 from kvferry.config import Common
 
-__all__ = ["BenchEvictionConfig"]
-
 _workload = partial(option, group="workload")
 
 

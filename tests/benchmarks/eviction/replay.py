@@ -17,8 +17,6 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import OwnerId
 
-__all__ = ["clairvoyant_hits", "fifo_hits", "pool_hits", "replay"]
-
 _NEVER = 1 << 62
 
 

@@ -32,8 +32,6 @@ from kvferry.types import Eviction
 from tests.benchmarks.index.config import BenchIndexConfig
 from tests.benchmarks.index.engine import Engine
 
-__all__ = ["Row", "run"]
-
 _HEAD_BYTES = 8
 _NUM_STORED_PROMPTS = 4  # The warm-up stores this many, so that every timed prompt evicts another.
 _START_SECONDS = 60.0

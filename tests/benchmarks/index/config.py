@@ -10,8 +10,6 @@ from kvferry.common.values import list_of, parse_count, parse_enum
 from kvferry.config import Common, DaemonConfig
 from kvferry.types import Eviction
 
-__all__ = ["BenchIndexConfig"]
-
 _workload = partial(option, group="workload")
 
 

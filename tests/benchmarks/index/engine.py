@@ -31,8 +31,6 @@ from kvferry.workers.vllm.store.rank import RankStore
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.store.worker import StoreWorker
 
-__all__ = ["Engine"]
-
 _TIMEOUT_SECONDS = 60.0
 _STEP_SECONDS = 0.001
 

@@ -19,13 +19,15 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.clock import SystemClock
-from kvferry.common.options import format_size
+from kvferry.common.values import format_size
 from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, folder_of, name_of
 from kvferry.layout import DType, Layout
+from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
 from tests.benchmarks.objects.config import BenchObjectsConfig
@@ -35,8 +37,6 @@ try:
     from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 except ModuleNotFoundError as error:
     raise ConfigError(f"this benchmark needs the package {error.name}", hint="Install kvferry with the object extra.") from error
-
-__all__ = ["run"]
 
 # One rank of Llama 3 8B at tensor-parallel sizes 8 and 1.
 _LAYOUTS = [Layout(layers=32, tensors=2, heads=heads, head_dim=128, dtype=DType.BFLOAT16, block_tokens=16) for heads in (1, 8)]

@@ -10,8 +10,6 @@ from kvferry.common.values import parse_size
 from kvferry.config import Common
 from kvferry.config.common import object_url_option
 
-__all__ = ["BenchObjectsConfig"]
-
 _workload = partial(option, group="workload")
 
 

@@ -24,8 +24,6 @@ from kvferry.security.authority import Authority
 from tests.benchmarks.security import engine
 from tests.benchmarks.security.config import BenchSecurityConfig
 
-__all__ = ["Timing", "start", "time_request"]
-
 _HOST = "127.0.0.1"
 _START_SECONDS = 120.0
 _POLL_SECONDS = 0.1

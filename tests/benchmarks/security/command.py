@@ -19,8 +19,6 @@ from tests.benchmarks.security.cluster import Timing, start, time_request
 from tests.benchmarks.security.config import BenchSecurityConfig
 from tests.benchmarks.security.engine import LAYOUT, TOKEN_BYTES
 
-__all__ = ["Row", "run", "summarize"]
-
 Round = list[tuple[Timing, Timing]]
 """Pairs of consecutive requests: to the plaintext cluster, and to the secured one."""
 

@@ -8,8 +8,6 @@ from functools import partial
 from kvferry.common.options import option
 from kvferry.config import Common
 
-__all__ = ["BenchSecurityConfig"]
-
 _workload = partial(option, group="workload")
 
 

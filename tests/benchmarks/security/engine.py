@@ -23,8 +23,6 @@ from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment, keep_attached
 
-__all__ = ["LAYOUT", "MODEL", "TOKEN_BYTES", "write_tokenizer"]
-
 MODEL = "bench"
 LAYOUT = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=16)
 TOKEN_BYTES = LAYOUT.layers * LAYOUT.tensors * LAYOUT.token_bytes

@@ -26,8 +26,6 @@ from tests.benchmarks.store.config import BenchStoreConfig, Peer
 from tests.benchmarks.store.contenders import Contender, Kvferry, KvferryMooncake, KvferryMooncakePeer, Mooncake, Redis
 from tests.benchmarks.store.prefixes import run_prefixes
 
-__all__ = ["StoreRow", "run"]
-
 _WARM_UP_ROUNDS = 2  # enough to touch all of a store's memory
 _PEERS: dict[Peer, Callable[[ExitStack, Bytes], Contender]] = {
     Peer.MOONCAKE: partial(Mooncake, is_local=False),

@@ -12,8 +12,6 @@ from kvferry.common.values import parse_size, size_list
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import Path
 
-__all__ = ["BenchStoreConfig", "Peer"]
-
 _workload = partial(option, group="workload")
 
 

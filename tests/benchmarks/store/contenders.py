@@ -22,8 +22,6 @@ from kvferry.workers.client import Client, KVSpec
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
 
-__all__ = ["Contender", "Kvferry", "KvferryMooncake", "Mooncake", "Redis"]
-
 _HOST = "127.0.0.1"
 _START_SECONDS = 60.0
 _MAX_PADDING_BYTES = 64 << 10  # A value occupies whole blocks.

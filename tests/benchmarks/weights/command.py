@@ -30,8 +30,6 @@ try:
 except ModuleNotFoundError as missing:
     raise ConfigError("bench weights needs torch", hint="Install it: pip install 'kvferry[worker]'.") from missing
 
-__all__ = ["run"]
-
 _SHAPES = [(1024, 1024), (256, 1024), (256, 1024), (1024, 1024), (3584, 1024), (3584, 1024), (1024, 3584), (1024,), (1024,)]
 _METHODS = ("gloo", "fetch_weights", "open_weights")
 

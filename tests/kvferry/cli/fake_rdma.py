@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import Gid, Port
 
 

@@ -16,7 +16,8 @@ from kvferry.sim.model.linear import build_linear_engine
 from kvferry.sim.model.spec import ClosedLoop, ClusterSpec, Media, Request, Slowdown
 from kvferry.sim.reports import Reporter
 from kvferry.sim.results import Objectives
-from kvferry.sim.router import Routing, Simulation
+from kvferry.sim.router import Simulation
+from kvferry.sim.routing import Routing
 
 ENGINE = replace(build_linear_engine(0.01, 0.001), block_tokens=10, max_batched_tokens=100, max_sequences=8)
 SHORT = Request(0, 0, 10, 11)  # Alone, its first token comes at 20 ms, and its last at 130 ms.

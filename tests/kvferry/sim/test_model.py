@@ -11,7 +11,8 @@ from simpy import Environment
 from kvferry.sim.model.cache import KvCache
 from kvferry.sim.model.cluster import Cluster
 from kvferry.sim.model.fabric import Fabric, share_links
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec, RackLayout, Request
+from kvferry.sim.model.spec import ClusterSpec, RackLayout, Request
+from kvferry.sim.model.timing import EngineSpec
 
 ENGINE = EngineSpec(
     step_seconds=0.01,

@@ -13,12 +13,14 @@ import pytest
 from kvferry.clock import ManualClock
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers import restorer as restoring_module
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
+from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role

@@ -15,8 +15,6 @@ from redis.exceptions import RedisError
 
 from kvferry.launch.cluster import free_port
 
-__all__ = ["ClusterRig", "Process", "Rig", "SentinelRig", "SingleRig"]
-
 _START_SECONDS = 20.0
 _NAME = "kvferry"
 

@@ -13,7 +13,8 @@ from kvferry.router.admission.pressure import Work, measure_needed_instances, me
 from kvferry.sim.config import Admission
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives
-from kvferry.sim.router import Routing, Simulation, _describe_instances, _set_ready
+from kvferry.sim.router import Simulation, _describe_instances, _set_ready
+from kvferry.sim.routing import Routing
 from kvferry.types import Role
 from tests.router.admission.large_model import MODEL, SPEC
 

@@ -1,6 +1,7 @@
 """A simulated pool of four instances."""
 
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec
+from kvferry.sim.model.spec import ClusterSpec
+from kvferry.sim.model.timing import EngineSpec
 
 MODEL = "simulated"
 # A large model with a small batch, so that few requests saturate it.

@@ -1,6 +1,8 @@
 """An admission controller over ready instances, with predictions that the test sets."""
 
-from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.queue import Entry
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.demand import Demand

@@ -4,7 +4,9 @@ import math
 
 import pytest
 
-from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Limits
+from kvferry.router.admission.controller import REQUESTS_PER_DECODE
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.rejections import Cause
 from tests.router.admission.pools import NOW, TPOT, Pools
 
 

@@ -5,7 +5,9 @@ from unittest import mock
 
 import pytest
 
-from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.queue import Entry
 from kvferry.router.admission.sessions import Sessions
 from kvferry.router.admission.turns import Turn, Turns
 from kvferry.router.admission.waiters import Waiters

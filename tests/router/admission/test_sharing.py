@@ -7,8 +7,10 @@ from random import Random
 import pytest
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.router.admission.controller import REQUESTS_PER_DECODE, Cause, Entry
+from kvferry.router.admission.controller import REQUESTS_PER_DECODE
 from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.admission.queue import Entry
+from kvferry.router.admission.rejections import Cause
 from kvferry.router.backends.proxy.priorities import PriorityRule
 from kvferry.router.estimates.batch import Batch, BatchReport
 from kvferry.router.estimates.fits import Ratio

@@ -9,11 +9,11 @@ import sys
 import pytest
 from multidict import CIMultiDict
 
-from kvferry.router.admission.controller import Entry
+from kvferry.router.admission.queue import Entry
 from kvferry.router.api import floods
 from kvferry.router.api.keys import Principal
 from kvferry.router.api.tenants import Tenant
-from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.vllm import endpoints
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand
 from tests.router.admission.bursts import LONG_PROMPT, connect, two_models, wait_for_arrival
@@ -116,8 +116,8 @@ def test_refusal_is_forgotten_after_a_second_or_many_others():
 async def test_flood_is_refused_without_parsing_while_others_displace_it(monkeypatch):
     monkeypatch.setattr(floods, "_REMEMBERED_SECONDS", math.inf)
     parsed = []
-    read = bodies.read
-    monkeypatch.setattr(bodies, "read", lambda raw: parsed.append(len(raw)) or read(raw))
+    read = endpoints.read
+    monkeypatch.setattr(endpoints, "read", lambda raw: parsed.append(len(raw)) or read(raw))
     hold = asyncio.Event()
     async with two_models({"hold": hold}, {}, max_inflight_bytes=6 << 20) as router, connect(router) as post:
         flood = []

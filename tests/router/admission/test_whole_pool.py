@@ -6,12 +6,14 @@ from statistics import fmean
 
 import pytest
 
-from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import Load, Pressure, Work, measure_needed_instances, measure_pressure
 from kvferry.sim.config import Admission
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives
-from kvferry.sim.router import Routing, Simulation
+from kvferry.sim.router import Simulation
+from kvferry.sim.routing import Routing
 from kvferry.types import Role
 from tests.router.admission.large_model import MODEL, SPEC
 from tests.sim.placement.working_sets import Agents

@@ -14,7 +14,7 @@ from kvferry.router.backends.sglang.prefill_output import PrefillOutput
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.media_ids import scope_media_ids
 from kvferry.router.backends.vllm.retention import read_retention
-from kvferry.router.payloads.bodies import measure_prompt, read, serialize_prompt, splice
+from kvferry.router.payloads.bodies import is_batch, measure_prompt, read, serialize_prompt, splice
 from kvferry.router.payloads.raw import Raw, outline, release
 from kvferry.router.payloads.spliced import Spliced
 
@@ -116,7 +116,7 @@ def test_escaped_or_duplicate_json_keys_cannot_bypass_request_sanitizing():
 def test_request_checks_give_the_same_results_for_lazily_and_fully_parsed_bodies(prompt):
     def check(body):
         obstacle = bodies.DIALECT.find_obstacle("/v1/completions", outline(body))
-        return obstacle, read_retention(outline(body)), bodies.find_aggregation_reason(body), sglang.is_batch(body)
+        return obstacle, read_retention(outline(body)), bodies.find_aggregation_reason(body), is_batch(body)
 
     parsed = prompt | {"stream": True}
     large = read(encode(parsed))

@@ -6,8 +6,10 @@ from random import Random
 import pytest
 
 from kvferry.common.protocol.steps import StepMeter, StepTotals
-from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.admission.queue import Entry
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures

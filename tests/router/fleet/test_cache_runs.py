@@ -11,12 +11,13 @@ import numpy as np
 import pytest
 
 from kvferry.bench.router.feed import MockFeed
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_runs import Update
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.mirrors.search import PromptSearch
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.fleet.cached_runs import CachedRuns
-from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
+from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.stored import MapBlocks
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.vllm.compat import cache_feed

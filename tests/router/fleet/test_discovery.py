@@ -17,7 +17,7 @@ from kvferry.keys import block_keys
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.proto import admin_pb2 as pb
-from kvferry.router.api.auth import KeyRole, Principal
+from kvferry.router.api.keys import KeyRole, Principal
 from kvferry.router.fleet.listings import Listings
 from tests.fakes import https
 from tests.fakes.cluster import eventually

@@ -19,7 +19,8 @@ from kvferry.router.admin.views import readiness
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
-from kvferry.router.fleet.registry import PairState, Registry
+from kvferry.router.fleet.records import PairState
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.scheduling.scheduler import Scheduler

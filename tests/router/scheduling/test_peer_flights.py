@@ -8,7 +8,8 @@ from random import Random
 import msgspec
 import pytest
 
-from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import measure_pressure, measure_work
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.history import hash_prefixes

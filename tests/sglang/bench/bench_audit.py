@@ -16,8 +16,9 @@ from sglang.srt.runtime_context import get_context
 
 from kvferry.common.protocol.audits import VERSION, Action, Engine, Order, Sketch
 from kvferry.workers.audit.jobs import advance
+from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.reading import Reading, join_shares
-from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
+from kvferry.workers.sglang.audit.sketcher import Sketcher
 from tests.sglang.cache.state_handoffs import Rank
 
 TP_SIZE = 8

@@ -17,8 +17,9 @@ from kvferry.common.protocol.copies import compare_copy
 from kvferry.common.protocol.sketches import Outcome
 from kvferry.workers.audit.jobs import Job
 from kvferry.workers.sglang.audit import layers
+from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.rows import view_rows
-from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
+from kvferry.workers.sglang.audit.sketcher import Sketcher
 from kvferry.workers.sglang.audit.states import StateStack, copy_states, stack_states
 from tests.sglang.cache import state_pools
 

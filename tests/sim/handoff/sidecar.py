@@ -13,7 +13,8 @@ import numpy as np
 from kvferry.config import PathPolicy
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.layout import Axis

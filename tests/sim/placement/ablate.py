@@ -16,7 +16,8 @@ from kvferry.sim.config import Admission
 from kvferry.sim.deployments import estimate_deployment
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.results import Objectives
-from kvferry.sim.router import Routing, Simulation
+from kvferry.sim.router import Simulation
+from kvferry.sim.routing import Routing
 from kvferry.sim.traces import load_trace
 from kvferry.sim.workload import convert_trace, set_rate
 from tests.sim.placement.compare import DEFAULT_POLICY, Result, compare_goodputs, measure

@@ -9,7 +9,8 @@ from itertools import islice
 from random import Random
 from typing import NamedTuple
 
-from kvferry.sim.model.spec import EngineSpec, Media, Request
+from kvferry.sim.model.spec import Media, Request
+from kvferry.sim.model.timing import EngineSpec
 
 _MAX_CONTEXT_TOKENS = 128 * 1024
 _MAX_OUTPUT_TOKENS = 16 * 1024

@@ -17,7 +17,8 @@ from kvferry.sim.balancer import LEAST_REQUESTS
 from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Objectives, Outcome
-from kvferry.sim.router import Routing, Simulation
+from kvferry.sim.router import Simulation
+from kvferry.sim.routing import Routing
 from tests.sim.placement.idling import Idling, find_idling
 from tests.sim.placement.scenario import QUIET, WARM_UP, Scenario, time_lone_prefill, time_lone_token
 from tests.sim.placement.working_sets import measure_single_cache

@@ -7,7 +7,7 @@ from random import Random
 
 from kvferry.sim.deployments import DEPLOYMENTS, estimate_deployment
 from kvferry.sim.model.linear import build_linear_engine
-from kvferry.sim.model.spec import EngineSpec
+from kvferry.sim.model.timing import EngineSpec
 
 DENSE = "llama-70b-4xh100"
 EXPERTS = "gpt-oss-120b-h200"

@@ -7,7 +7,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from kvferry.sim.model.spec import ClosedLoop, ClusterSpec, EngineSpec, Request, Slowdown
+from kvferry.sim.model.spec import ClosedLoop, ClusterSpec, Request, Slowdown
+from kvferry.sim.model.timing import EngineSpec
 from kvferry.sim.results import Objectives
 from tests.sim.placement.engines import DENSE, EXPERTS, PACED, get_engine
 from tests.sim.placement.loads import spread_arrivals

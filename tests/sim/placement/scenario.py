@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from statistics import median
 
 from kvferry.sim.config import Dispatch
-from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.model.timing import EngineSpec
 from kvferry.sim.results import Objectives
 
 WARM_UP = "warm-up"

@@ -7,7 +7,8 @@ from kvferry.sim.config import Admission
 from kvferry.sim.deployments import estimate_deployment
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.results import Objectives, summarize
-from kvferry.sim.router import Routing, Simulation
+from kvferry.sim.router import Simulation
+from kvferry.sim.routing import Routing
 from kvferry.sim.workload import set_rate
 
 

@@ -26,7 +26,8 @@ from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.daemon import sidecar, threads
 from kvferry.kvstore.daemon.attachment import sockets
 from kvferry.kvstore.daemon.blocks import slots
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache import members
 from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter

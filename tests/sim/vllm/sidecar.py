@@ -10,7 +10,8 @@ import numpy as np
 from kvferry.config import PathPolicy
 from kvferry.control import RankPools
 from kvferry.handoff import DataEndpoint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService

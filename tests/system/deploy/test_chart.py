@@ -120,7 +120,7 @@ def list_connector_settings(kind):
 
 def test_chart_lists_the_same_connector_settings_as_the_vllm_and_sglang_connectors_accept():
     """The chart sets the socket directory, and runs the sidecar itself."""
-    assert list_connector_settings("vllm") == {*vllm_settings._PARSERS, *vllm_settings._ALIASES} - {"sidecar"}
+    assert list_connector_settings("vllm") == set(vllm_settings._PARSERS) - {"sidecar"}
     sources = "".join(path.read_text() for path in (CHART.parents[1] / "workers/sglang").rglob("*.py"))
     variables = {name.lower() for name in re.findall(r'"KVFERRY_(\w+)"', sources)}
     assert list_connector_settings("sglang") == variables - {"sidecar", "socket_dir"}

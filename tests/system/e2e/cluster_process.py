@@ -19,8 +19,6 @@ import httpx
 
 from tests.fakes import mock_engine
 
-__all__ = ["ClusterProcess", "run_up", "started", "wait_until"]
-
 _START_SECONDS = 280.0
 # More than a busy machine takes, and less than requests may by default: what is free only then was never let go.
 _UNTIL_QUIET_SECONDS = 30.0

@@ -18,8 +18,6 @@ from transformers import AutoModelForCausalLM
 from tests.support.tiny_models import EOS
 from tests.system.e2e.cluster_process import ClusterProcess
 
-__all__ = ["Ask", "Load", "Tally", "load_model", "make_asks", "put_under_load"]
-
 # At, below and above the edges of blocks (16, 32) and chunks (64).
 _LENGTHS = (1, 2, 15, 16, 17, 31, 32, 33, 48, 63, 64, 65, 96, 100, 128, 160, 200)
 _MOST_ANSWER_TOKENS = (1, 2, 3, 8, 17, 40, 60)

@@ -10,8 +10,6 @@ from transformers import AutoModelForCausalLM
 
 from tests.support.tiny_models import EOS
 
-__all__ = ["undivided"]
-
 
 def undivided(model_dir: Path, prompts: list[tuple[list[int], int]]) -> list[list[int]]:
     """transformers' own greedy generate, one prompt at a time."""

@@ -17,8 +17,6 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.types import BlockId, Eviction, OwnerId
 
-__all__ = ["Figures", "Load"]
-
 _CHATS_A_POOL_OF = 40  # blocks: what is stored of all chats is several times the pool
 
 

@@ -16,7 +16,8 @@ from kvferry.control import Receive
 from kvferry.errors import ChecksumMismatchError, Where
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import CROSS_LAYER, FUSED, DType, Layout
 from kvferry.transfer import native
 from kvferry.transfer.integrity import checksummer, checksums

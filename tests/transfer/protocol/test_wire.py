@@ -40,7 +40,7 @@ from kvferry.transfer.protocol.wire import (
     decode_head,
     encode,
 )
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 from tests.transfer.handshake_frames import build_body, build_frame, split_frame
 from tests.transfer.layouts import any_layouts

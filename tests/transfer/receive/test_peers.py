@@ -14,7 +14,7 @@ from kvferry.transfer.receive import inbound
 from kvferry.transfer.receive.inbound import Peer, Peers
 from kvferry.transfer.regions import Memory, Regions
 from kvferry.transfer.verbs.adapters import Adapters
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Path
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, address
 

@@ -17,7 +17,7 @@ from kvferry.handoff import DataEndpoint, Grant, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.send.peer_links import LinkState, PeerLinks
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 from tests.fakes.transport import FakeLink, FakePeer, FakeTransport

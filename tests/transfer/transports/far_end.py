@@ -30,8 +30,6 @@ from kvferry.types import Epoch, GrantId
 from tests.transfer.devices import PORTS
 from tests.transfer.transports.target_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, address
 
-__all__ = ["FarEnd", "FarHost", "LocalFarEnd", "wait_until"]
-
 
 def wait_until(condition: Any) -> None:
     """What other threads do is waited for by looking."""

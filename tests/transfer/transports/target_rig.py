@@ -43,8 +43,6 @@ from tests.support import linux
 from tests.support.random_bytes import draw_bytes
 from tests.transfer.devices import ADDRESS, PORTS
 
-__all__ = ["FINGERPRINT", "HOST", "LAYOUT", "PATIENCE", "SharedArena", "TableGate", "Target", "address", "pages"]
-
 PATIENCE = 30.0
 """Seconds that something which must happen may take on a busy machine."""
 

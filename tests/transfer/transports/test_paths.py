@@ -17,7 +17,8 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.send import connect
-from kvferry.transfer.send.link import Handoff, Link
+from kvferry.transfer.send.handoff import Handoff
+from kvferry.transfer.send.link import Link
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 from tests.fakes.transport import FakeLink, FakePeer, FakeTransport
 

@@ -32,13 +32,15 @@ from kvferry.router.admin.views import readiness
 from kvferry.router.fleet.registry import Registry
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs import connection, providers, registration
-from kvferry.transfer.verbs.adapters import Adapters, Way, allowed_ports
-from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
+from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.connection import Adapter, sending_queue
 from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE
 from kvferry.transfer.verbs.device import discover
 from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.served import ServedRail
 from kvferry.transfer.verbs.watcher import PortWatcher
+from kvferry.transfer.verbs.way import Way
 from kvferry.types import OwnerId, Path
 from tests.fakes.vllm import free_port
 from tests.support.daemons import Worker, directory_server, eventually, worker_info

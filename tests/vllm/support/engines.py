@@ -18,8 +18,6 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from tests.support.daemons import ROOT, Daemon, all_free, processes
 from tests.support.preloading import Preloaded
 
-__all__ = ["ENVIRONMENT", "KEEP_SECONDS", "POOL_BYTES", "START_SECONDS", "Answer", "Engine", "Pair", "pair"]
-
 START_SECONDS = 400.0  # on a busy machine
 _ANSWER_SECONDS = 60.0
 POOL_BYTES = 64 << 20

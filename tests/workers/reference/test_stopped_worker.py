@@ -17,7 +17,7 @@ from kvferry.control import PrefillWork
 from kvferry.errors import KvferryError
 from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.pools.base import WorkerSession
+from kvferry.kvstore.daemon.pools.state import WorkerSession
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId, Role
 from kvferry.workers.attachment import Attachment

@@ -41,7 +41,7 @@ _OWNERS = {
 
 @cache
 def read_sources():
-    return Sources("vllm", [*FOLDER.rglob("*.py"), FOLDER.with_name("vllm_plugin.py")], types.__all__)
+    return Sources("vllm", [*FOLDER.rglob("*.py"), FOLDER.with_name("vllm_plugin.py")], list(types.__annotations__))
 
 
 def list_owners(path):

@@ -10,8 +10,6 @@ import functools
 from ctypes import CFUNCTYPE, POINTER, Structure, c_char, c_int, c_size_t, c_uint8, c_uint16, c_uint32, c_uint64, c_void_p
 from typing import Any
 
-__all__: list[str] = []
-
 
 def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
     return [(name, kind) for name in names.split()]

@@ -21,8 +21,6 @@ from kvferry.transfer.verbs import constants
 from kvferry.transfer.verbs.libibverbs import abi
 from kvferry.transfer.verbs.libibverbs.abi import load_library
 
-__all__: list[str] = []
-
 QPAttr = abi.IbvQpAttr
 QPCap = abi.IbvQpCap
 # The attribute mask that ibv_modify_qp(3) requires for the INIT state: STATE, ACCESS_FLAGS, PKEY_INDEX and PORT.

@@ -18,11 +18,12 @@ import numpy as np
 from kvferry.errors import KvferryError, Where
 from kvferry.transfer.native.verbs import try_pair
 from kvferry.transfer.protocol.wire import TrialRequest, TrialTarget
-from kvferry.transfer.verbs.adapters import Adapters, Way
+from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.address import MAX_TRIALS, PortGid
 from kvferry.transfer.verbs.connection import Adapter, Queue
 from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
 from kvferry.transfer.verbs.routes.table import Route
+from kvferry.transfer.verbs.way import Way
 
 T = TypeVar("T")
 

@@ -16,8 +16,6 @@ from kvferry.workers.device.pages import DevicePages
 from kvferry.workers.handoff.direct.paths import DirectPaths, View
 from kvferry.workers.session.tasks import await_or_stop, run_blocking
 
-__all__ = ["BlocksHeldError", "close_paths", "expose_groups", "open_paths"]
-
 log = logging.getLogger(__name__)
 
 

@@ -29,8 +29,6 @@ from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank, Share
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import Credit, Head, PartlyDirectCredits, Sources
 
-__all__ = ["GroupCredits", "add_lengths"]
-
 _MAX_ROUNDS = 256
 
 

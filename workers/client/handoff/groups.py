@@ -32,8 +32,6 @@ from kvferry.workers.device.pages import DevicePages, Indices, choose_pool_layou
 from kvferry.workers.handoff.direct.paths import View
 from kvferry.workers.handoff.packing import Cells, Move, Packed, Part, SizedPiece, find_held_shards
 
-__all__ = ["CacheArray", "CacheGroup", "GroupRank", "GroupedCache", "Share"]
-
 # The target size of a staging slot. Hand-offs move whole slots, so larger ones would waste more of the last slot, and smaller
 # ones would lengthen a long prompt's block table.
 _SLOT_BYTES = 1 << 20

@@ -41,8 +41,6 @@ from kvferry.workers.handoff.receiver import Demand, Incoming, to_watches
 from kvferry.workers.handoff.sender import Outgoing, join_events, new_key
 from kvferry.workers.session.tasks import await_or_stop
 
-__all__ = ["IncomingHandoff", "OutgoingHandoff", "PagedCache", "TransferSession"]
-
 _MAX_NAME = 200
 _MAX_NOTE_BYTES = 4096
 _MAX_METADATA_BYTES = 1 << 20

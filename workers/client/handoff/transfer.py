@@ -34,8 +34,6 @@ from kvferry.workers.handoff.memory import StagedMemory
 from kvferry.workers.session.endpoint import RankEndpoint
 from kvferry.workers.session.tasks import run_blocking
 
-__all__ = ["CacheJob", "TransferSession"]
-
 log = logging.getLogger(__name__)
 
 # When the client closes, RPCs that it is serving get this long to finish, so that a receiver's last request for KV is answered.

@@ -17,8 +17,6 @@ from kvferry.workers.client.manifest import Entry
 from kvferry.workers.client.memory.arrays import Array
 from kvferry.workers.device.pages import Bytes
 
-__all__ = ["find_duplicates", "require_equal_pages", "require_no_conflicts", "require_tied_head"]
-
 K = TypeVar("K")
 
 _HEAD = "lm_head"

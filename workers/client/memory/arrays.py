@@ -20,24 +20,6 @@ from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.pages import Bytes, Indices
 
-__all__ = [
-    "Array",
-    "as_array",
-    "as_buffer",
-    "as_integers",
-    "bind_thread",
-    "copy_bytes",
-    "copy_rows",
-    "count_threads",
-    "from_bytes",
-    "is_array",
-    "record_events",
-    "require_writable",
-    "to_bytes",
-    "view_as",
-    "wait_for",
-]
-
 Array: TypeAlias = Any
 """A numpy array or a torch tensor. The client's public methods also accept other frameworks' tensors that support DLPack."""
 

@@ -15,8 +15,6 @@ import numpy.typing as npt
 from kvferry.errors import InvalidRequestError
 from kvferry.workers.client.spec import get_numpy_dtype
 
-__all__ = ["view_tensor"]
-
 # The constants and ctypes structures below mirror the definitions in dlpack.h.
 _HOST_DEVICES = (1, 3, 11)  # These DLPack device types are plain memory, and memory pinned by CUDA or ROCm.
 _GPU_DEVICES = (2, 10)  # These DLPack device types are CUDA and ROCm.

@@ -12,8 +12,6 @@ from kvferry.types import BlockId
 from kvferry.workers.client.memory.arrays import copy_bytes
 from kvferry.workers.device.pages import Bytes
 
-__all__ = ["BlockStream"]
-
 
 class BlockStream:
     """Presents the scattered ``blocks`` of a pool as one byte stream. In the pool's ``memory``, each block is contiguous."""

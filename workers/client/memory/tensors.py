@@ -22,8 +22,6 @@ from kvferry.workers.client.memory.arrays import (
 from kvferry.workers.client.spec import KVSpec, get_dtype_name
 from kvferry.workers.device.pages import DevicePages, Indices
 
-__all__ = ["KV", "Integers", "KVTensors", "check_blocks"]
-
 KV: TypeAlias = Any
 """One array ``[layers, 2, ...]``, or nested sequences in place of those axes, such as a list of (K, V) pairs."""
 

@@ -15,8 +15,6 @@ from pathlib import Path
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["FORK_GUARD", "ForkGuard"]
-
 log = logging.getLogger(__name__)
 
 _VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"

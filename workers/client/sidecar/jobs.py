@@ -18,8 +18,6 @@ from kvferry.kvstore.progress import extend_wait
 from kvferry.workers.session.holds import LAST_REFUSAL, Refusal
 from kvferry.workers.session.tasks import Tasks, await_or_stop
 
-__all__ = ["Job", "Jobs", "check_timeout"]
-
 T = TypeVar("T")
 
 

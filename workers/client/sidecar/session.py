@@ -14,8 +14,6 @@ from kvferry.node import WorkerInfo
 from kvferry.workers.attachment import Attachment, Session
 from kvferry.workers.client.sidecar.jobs import Jobs
 
-__all__ = ["Context", "PoolSession"]
-
 
 @dataclass(frozen=True, slots=True)
 class Context:

@@ -25,6 +25,7 @@ from kvferry.errors import (
 )
 from kvferry.keys import BlockKey, Namespace, fingerprint_differences
 from kvferry.kvstore.socket_paths import resolve_socket_dir
+from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.layout import CROSS_LAYER, FieldDifference, Layout, render_differences
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
@@ -36,13 +37,10 @@ from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.client.sidecar.thread_channels import ThreadChannels
 from kvferry.workers.client.spec import KVSpec, is_foreign
 from kvferry.workers.client.store.sharing import Sharing
-from kvferry.workers.client.store.value_format import VALUES_MODEL
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.session.discarding import discard_blocks
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import run_blocking
-
-__all__ = ["MAX_KEYS", "Blocks", "Named", "StoreSession", "confirm_read", "count_max_keys", "run_copy"]
 
 T = TypeVar("T")
 

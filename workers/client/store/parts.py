@@ -21,8 +21,6 @@ from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.session.discarding import MAX_DISCARD_SECONDS
 from kvferry.workers.session.sharing import Share
 
-__all__ = ["PartClient"]
-
 # A read can include the caller's original, unhashed keys, with which the sidecar finds blocks that earlier kvferry versions
 # stored per rank. It includes at most this many, to stay within the RPC message size limit.
 _MAX_NAMES = 1 << 14

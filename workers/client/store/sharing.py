@@ -11,8 +11,6 @@ from kvferry.node import ShardFormat, WorkerInfo
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.session.sharing import Share
 
-__all__ = ["Sharing", "plan_sharing"]
-
 
 @dataclass(frozen=True, slots=True)
 class Sharing:

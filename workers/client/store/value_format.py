@@ -15,10 +15,8 @@ from functools import lru_cache
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.kvstore import native_pool
-from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header
+from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.workers.client.spec import KVSpec
-
-__all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
 
 
 def make_value_spec(block_bytes: int) -> KVSpec:

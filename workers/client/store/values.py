@@ -15,17 +15,14 @@ from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedEr
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import AwaitHolders, RemovedValues, RemoveValues
 from kvferry.kvstore.value_batches import MAX_VALUES, DeleteValues
-from kvferry.kvstore.value_heads import count_blocks
+from kvferry.kvstore.value_heads import HEADER_BYTES, count_blocks
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, count_max_keys, probe
 from kvferry.workers.client.store.value_blocks import NewValue, Parts, Take, list_views, scatter_values
 from kvferry.workers.client.store.value_calls import ValueCalls
-from kvferry.workers.client.store.value_format import HEADER_BYTES
 from kvferry.workers.device.pages import Bytes
-
-__all__ = ["Parts", "Values", "count_bytes"]
 
 T = TypeVar("T")
 

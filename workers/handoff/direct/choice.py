@@ -15,8 +15,6 @@ from msgspec import Struct
 from kvferry.common.backoff import double_delay
 from kvferry.types import DevicePath
 
-__all__ = ["Choice", "PathChooser"]
-
 _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
 _TRIAL_PAUSE_SECONDS = 1800.0

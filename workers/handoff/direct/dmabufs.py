@@ -12,8 +12,6 @@ from kvferry.kvstore.device_export import Description, Loan
 from kvferry.workers.device.base import Device
 from kvferry.workers.device.cache_map import CacheMap
 
-__all__ = ["Export"]
-
 
 class Export:
     """Exports KV cache memory to the sidecar as one dma-buf per allocation, so that the sidecar can register it for RDMA.

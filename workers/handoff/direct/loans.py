@@ -21,8 +21,6 @@ from kvferry.transfer.plan import find_overlap, plan
 from kvferry.workers.device.cache_map import CacheMap, find_addresses
 from kvferry.workers.device.pages import Indices
 
-__all__ = ["Lenders", "Read", "describe_cache"]
-
 _MAX_LENDERS = 1024
 
 

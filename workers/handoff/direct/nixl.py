@@ -34,8 +34,6 @@ from kvferry.workers.device.cache_map import CacheMap, join_allocations
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.direct.nixl_agent import Extents, NixlAgent, Registration, read_agent_name
 
-__all__ = ["NixlReader", "split_extents"]
-
 _log = logging.getLogger(__name__)
 
 # The maximum size of one NIXL transfer, above which a read is split. It is large to keep NIXL calls few, because after each one

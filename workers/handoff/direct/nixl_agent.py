@@ -27,8 +27,6 @@ import numpy as np
 from kvferry.errors import ConfigError, ProtocolError
 from kvferry.workers.device.pages import DevicePages, Indices
 
-__all__ = ["Extents", "NixlAgent", "Registration", "choose_backends", "list_packages", "read_agent_name"]
-
 _log = logging.getLogger(__name__)
 
 _BACKEND_VARIABLE = "KVFERRY_NIXL_BACKEND"

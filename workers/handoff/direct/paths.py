@@ -26,8 +26,6 @@ from kvferry.workers.handoff.direct.loans import describe_cache
 from kvferry.workers.handoff.direct.nixl import NixlReader
 from kvferry.workers.handoff.direct.pattern import Pattern
 
-__all__ = ["DirectPaths", "View"]
-
 log = logging.getLogger(__name__)
 
 _DETACHED = "the engine has no sidecar"

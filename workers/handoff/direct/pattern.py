@@ -16,8 +16,6 @@ from kvferry.workers.device.cache_map import CacheMap
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, PageCopy, view_slots
 
-__all__ = ["Pattern", "make_pattern"]
-
 
 def make_pattern(layout: Layout) -> Bytes:
     """Return one block of known bytes in ``layout``, which ranks transfer and compare to test an RDMA or NIXL path.

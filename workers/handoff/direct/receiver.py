@@ -30,8 +30,6 @@ from kvferry.workers.handoff.direct.trials import Survey, Trials
 from kvferry.workers.handoff.link import Outbox
 from kvferry.workers.handoff.receiver import Incoming, Receiver
 
-__all__ = ["DirectReceiver"]
-
 
 class _Part(Incoming):
     """One GPU-to-GPU transfer of a KV load. A load has one for each set of cache arrays that share a layout.

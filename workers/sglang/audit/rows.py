@@ -16,8 +16,6 @@ from kvferry.errors import ConfigError
 from kvferry.workers.audit.projection import SCALED_LATENT_BYTES, decode_scaled_latent
 from kvferry.workers.sglang.cache.buffers import Buffer
 
-__all__ = ["Rows", "view_rows"]
-
 _FP8 = torch.float8_e4m3fn
 _INDEX_DIM = 128
 _V4_FP8_BYTES = 448

@@ -23,8 +23,9 @@ from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
 from kvferry.workers.audit.orders import read_key, read_order
 from kvferry.workers.audit.replies import Reply
 from kvferry.workers.features import report_off
+from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
-from kvferry.workers.sglang.audit.sketcher import Capture, Prompt, Sketcher
+from kvferry.workers.sglang.audit.sketcher import Capture, Sketcher
 from kvferry.workers.sglang.cache.pools import check_options, view_entries
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.features import check_part

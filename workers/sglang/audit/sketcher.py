@@ -25,8 +25,6 @@ from kvferry.workers.sglang.audit.states import copy_states, stack_states
 from kvferry.workers.sglang.cache.buffers import Entry
 from kvferry.workers.sglang.cache.groups import Geometry
 
-__all__ = ["Prompt", "Sketcher"]
-
 _MIN_BLOCK_TOKENS = 16
 # A draft model with several multi-token prediction (MTP) layers rewrites its KV for a prompt's last tokens during decoding. The
 # audit assumes that this affects at most this many tokens.

@@ -12,8 +12,6 @@ import torch
 
 from kvferry.errors import ConfigError
 
-__all__ = ["Buffer", "Entry", "Slicing", "list_entries"]
-
 _MAX_DEPTH = 8
 
 

@@ -19,8 +19,6 @@ from kvferry.workers.device.pages import Indices
 from kvferry.workers.sglang.cache.buffers import Buffer, Entry
 from kvferry.workers.sglang.compat.disaggregation import MHATokenToKVPool, list_tail_slots
 
-__all__ = ["STATES", "Geometry", "Groups", "State", "describe_arrays"]
-
 H = TypeVar("H", bound=Hashable)
 
 

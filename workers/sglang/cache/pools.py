@@ -14,8 +14,6 @@ from kvferry.workers.sglang.cache.groups import Geometry
 from kvferry.workers.sglang.compat.disaggregation import MHATokenToKVPool, MLATokenToKVPool, envs, get_disagg
 from kvferry.workers.sglang.compat.runtime import get_parallel
 
-__all__ = ["check_options", "check_stages", "view_entries", "view_layers"]
-
 
 def view_layers(queue: Any, args: Any, *, with_draft: bool = True) -> list[list[Any]]:
     """Return each layer's K and V, or its latent, as ``[pages, page_size, heads, head_dim]``. A draft model's layers come last.

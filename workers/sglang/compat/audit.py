@@ -18,20 +18,8 @@ from kvferry.common.protocol.withdrawals import SGLANG_LABEL
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.plain import list_completed_prompts
-from kvferry.workers.sglang.compat.runtime import gather
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.features.needs import AUDITED_OPTIONS
-
-__all__ = [
-    "StageGather",
-    "describe_settings",
-    "gather",
-    "get_chunk_tokens",
-    "hide_from_radix_cache",
-    "locate_prompt",
-    "lower_priority",
-    "observe_prompts",
-]
 
 T = TypeVar("T")
 

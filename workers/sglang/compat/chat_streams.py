@@ -12,8 +12,6 @@ from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 
 from kvferry.workers.sglang.request.chat_ids import HEADER, ChatIds
 
-__all__ = ["add_token_ids"]
-
 
 class _ObservedWire:
     """Wraps SGLang's event formatter for one chat response, to see the token IDs in each output of the engine."""

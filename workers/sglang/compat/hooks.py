@@ -24,18 +24,6 @@ from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.pooling import is_pooled
 
-__all__ = [
-    "add_model_info",
-    "add_transfer_backend",
-    "add_weight_handler",
-    "get_creating_queue",
-    "observe_other_backends",
-    "observe_tokenizer_manager",
-    "run_in_api_server",
-    "set_disconnect_interval",
-    "validate_token_ids",
-]
-
 _creating_queue: ContextVar[Any] = ContextVar("creating_queue")
 
 

@@ -24,23 +24,6 @@ from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import OFFER
 from kvferry.workers.sglang.features import needs
 
-__all__ = [
-    "Releases",
-    "Suspensions",
-    "agree",
-    "count_kv_tokens",
-    "fill_metadata",
-    "flush_output",
-    "is_running",
-    "keep_windows",
-    "list_pages",
-    "list_states",
-    "observe_answers",
-    "observe_orders",
-    "receive_offers",
-    "send_order",
-]
-
 # kvferry sends its messages as AbortReq objects whose abort_message has this prefix. Clients cannot forge one, because they can
 # choose only an abort's request ID.
 _MARK = "kvferry-offer:"

@@ -28,8 +28,6 @@ from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationTracker
 
-__all__ = ["install"]
-
 
 @cache
 def install(get_weights: Callable[[], str] = lambda: "") -> None:

@@ -24,8 +24,6 @@ from sglang.srt.state_capturer.routed_experts import get_global_experts_capturer
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 
-__all__ = ["install"]
-
 
 def install() -> None:
     """Install the patches that keep ``routed_experts`` correct, which apply from the next queued request on. Call it once."""

@@ -12,29 +12,6 @@ from kvferry.workers.engine_check import Need, check_engine
 from kvferry.workers.features.declarations import declare_needs
 from kvferry.workers.features.feature_set import find_version
 
-__all__ = [
-    "AUDIT",
-    "CHAT_IDS",
-    "DIRECT_PATHS",
-    "DIRECT_STAGES",
-    "EXTRA_POOLS",
-    "HANDOFFS",
-    "MANAGED_SIDECAR",
-    "MOVES",
-    "PIPELINE",
-    "PLUGIN",
-    "RESUME",
-    "ROUTED_EXPERTS",
-    "RUNTIME",
-    "STATES",
-    "STATE_MOVES",
-    "STORAGE",
-    "TESTED",
-    "WEIGHT_FETCHES",
-    "WINDOW_MOVES",
-    "require",
-]
-
 TESTED = ("1.0",)
 
 SCHEDULER = "managers.scheduler:Scheduler."

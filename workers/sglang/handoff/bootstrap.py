@@ -14,8 +14,6 @@ from kvferry.errors import KvferryError, LayoutMismatchError, PeerUnavailableErr
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.handoff.pairing import Position
 
-__all__ = ["PrefillInfo", "call", "fetch_prefill_info"]
-
 _CALL_SECONDS = 5.0
 
 

@@ -30,8 +30,6 @@ from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import Note, unpack_metadata
 from kvferry.workers.sglang.handoff.rank import PADDING_PAGE, Manager, Transfer
 
-__all__ = ["DecodeManager", "Receiver"]
-
 _MAX_PREFILL_INSTANCES = 4096
 _MAX_RECOMPUTES = 16
 _UPDATE_POLL_SECONDS = 0.25

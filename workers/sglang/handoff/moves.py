@@ -39,8 +39,6 @@ from kvferry.workers.sglang.handoff.rank import Transfer
 from kvferry.workers.sglang.handoff.writer import PageIds
 from kvferry.workers.sglang.request.inputs import describe_inputs
 
-__all__ = ["Moves"]
-
 # How long a running request's KV waits for the instance that takes it over to ask for it, and how long the transfer may then
 # take.
 _OFFER_SECONDS = 10.0

@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from kvferry.workers.handoff.routes import Routes
 
-__all__ = ["Pairing", "Position"]
-
 
 class Position(NamedTuple):
     """A rank's pipeline, context and tensor-parallel indices within one DP rank. The type also holds the three parallel sizes."""

@@ -35,8 +35,6 @@ from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata
 from kvferry.workers.sglang.handoff.rank import PADDING_PAGE, Manager, Transfer
 from kvferry.workers.sglang.handoff.writer import PageIds
 
-__all__ = ["PrefillManager", "Sender"]
-
 log = logging.getLogger(__name__)
 
 _ADDRESS_CHECK_SECONDS = 0.2

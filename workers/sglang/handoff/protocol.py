@@ -9,8 +9,6 @@ from dataclasses import asdict, dataclass, fields
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError
 from kvferry.workers.sglang.constants import NAME_THE_WEIGHTS
 
-__all__ = ["Note", "pack_metadata", "unpack_metadata"]
-
 # The error wording and hint for each request input whose hash differs between prefill and decode. The router matches on the
 # wording, so it must not change.
 _EXPLANATIONS = {

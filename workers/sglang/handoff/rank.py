@@ -51,8 +51,6 @@ from kvferry.workers.sglang.request.inputs import Inputs, describe_inputs
 from kvferry.workers.sglang.request.tracker import ComputationTracker, get_tracker
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 
-__all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
-
 log = logging.getLogger(__name__)
 
 PADDING_PAGE = (0,)

@@ -17,8 +17,6 @@ from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 from kvferry.workers.tensor_fit import require_fit
 
-__all__ = ["fetch_weights"]
-
 _DEFAULT_SECONDS = 600.0
 
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 from kvferry.workers.sglang.constants import NAME_THE_WEIGHTS
 from kvferry.workers.sglang.server_flags import ServerFlag
 
-__all__ = ["WeightStatus"]
-
 
 class WeightStatus:
     """Lets SGLang's scheduler tell its HTTP process that ``weight_version`` no longer identifies the loaded weights.

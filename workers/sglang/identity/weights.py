@@ -38,8 +38,6 @@ from kvferry.workers.sglang.identity.repeats import NamedWeights, Outcome, Updat
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.request.inputs import label_request
 
-__all__ = ["Identity", "describe_draft", "get_identity"]
-
 _DEFAULT_VERSION = "default"
 _WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
 

@@ -6,8 +6,6 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["HEADER", "ChatIds"]
-
 HEADER = "x-kvferry-token-ids"
 """The request header with which a router asks for token IDs in a chat stream. A server without kvferry ignores it."""
 

@@ -19,8 +19,6 @@ import xxhash
 from kvferry.common.protocol.withdrawals import SGLANG_LABEL
 from kvferry.workers.resume.computation import pack_prompt
 
-__all__ = ["Inputs", "describe_inputs", "label_request"]
-
 _LABEL = "<kvferry>"  # Marks kvferry's suffix of a request's extra_key. Stored block keys hash it, so it must not change.
 _ESCAPED_LABEL = "<kvferry>:"
 

@@ -12,8 +12,6 @@ import msgspec
 from kvferry.common.protocol.trails import Offer
 from kvferry.workers.sglang.compat import moves as compat
 
-__all__ = ["Offers"]
-
 # How long to wait for the schedulers to make a request's KV available. None of them answers if the request has just ended.
 _ANSWER_SECONDS = 4.0
 _POLL_SECONDS = 0.005

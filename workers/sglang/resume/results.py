@@ -14,8 +14,6 @@ from kvferry.common.protocol.trails import MIN_LOGPROB, Computation, Difference,
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.constants import REQUESTED_ABORT
 
-__all__ = ["Results", "read_logprobs"]
-
 _CHOSEN = "output_token_logprobs"
 _TOP = "output_top_logprobs"
 _NUM_LOGPROBS = "output_token_logprobs_length"

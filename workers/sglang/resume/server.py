@@ -29,8 +29,6 @@ from kvferry.workers.sglang.resume.request_check import RequestCheck, drop_forge
 from kvferry.workers.sglang.resume.results import Results, read_logprobs
 from kvferry.workers.sglang.resume.settings import Settings
 
-__all__ = ["install"]
-
 _Generated = AsyncGenerator[Any, None]
 _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 

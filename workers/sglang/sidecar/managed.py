@@ -22,8 +22,6 @@ from kvferry.workers.sglang.compat.runtime import (
 from kvferry.workers.sglang.features import require_core
 from kvferry.workers.sglang.features.places import Place
 
-__all__ = ["ensure_sidecar"]
-
 
 @cache
 def ensure_sidecar() -> str:

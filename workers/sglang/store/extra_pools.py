@@ -22,8 +22,6 @@ from kvferry.workers.sglang.compat.storage import MHATokenToKVPoolHost, read_con
 from kvferry.workers.sglang.store.formats import POOLS, Sharding, locate_shard, share_by_rank, share_host_pool
 from kvferry.workers.sglang.store.host_pool import list_pages, view_heads, view_states
 
-__all__ = ["ExtraPool"]
-
 _MAX_CALL_BYTES = 64 << 20
 
 

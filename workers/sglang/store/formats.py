@@ -21,8 +21,6 @@ from kvferry.workers.session.sharing import Share
 from kvferry.workers.sglang.compat.storage import MHATokenToKVPoolHost, count_model_heads, get_parallel, read_conv_sections
 from kvferry.workers.sglang.store.host_pool import count_rows, view_states
 
-__all__ = ["POOLS", "KVFormat", "Sharding", "count_host_ranks", "locate_shard", "share_by_rank", "share_host_pool"]
-
 
 class Sharding(Enum):
     """How tensor parallelism divides a host pool."""

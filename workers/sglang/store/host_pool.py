@@ -15,8 +15,6 @@ from kvferry.workers.client.memory.arrays import Array, copy_rows
 from kvferry.workers.device.pages import Bytes, Indices
 from kvferry.workers.session.sharing import Share
 
-__all__ = ["KVPages", "count_rows", "list_pages", "view_heads", "view_host_pool", "view_states"]
-
 # For some models, such as DeepSeek V4, HiCache's main host pool holds no data. Each of its pages is then stored as a placeholder
 # of this many zero bytes. Do not change it, because the keys of stored blocks depend on it.
 _MARKER_BYTES = 64 << 10

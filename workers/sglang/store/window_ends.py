@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-__all__ = ["find_window_ends"]
-
 # The search stops after finding this many usable prefix lengths, because each lookup costs a round trip. SGLang picks the longest
 # prefix that all ranks and pools have, which is nearly always among them.
 _MAX_WINDOW_ENDS = 4

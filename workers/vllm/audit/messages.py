@@ -7,8 +7,6 @@ from enum import Enum, auto
 
 from kvferry.workers.vllm.store.messages import Adapter
 
-__all__ = ["RankSketch", "SketchTask"]
-
 
 class Purpose(Enum):
     ARRIVAL = auto()

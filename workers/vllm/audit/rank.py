@@ -20,8 +20,6 @@ from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["RankSketcher"]
-
 
 @dataclass(slots=True)
 class _Running:

@@ -36,8 +36,6 @@ from kvferry.workers.vllm.compat.types import BlockPool, Request, Step, VllmConf
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 
-__all__ = ["AuditScheduler"]
-
 _OTHER_CONNECTOR = "another connector"
 _UNREADABLE = "the audit cannot read any page of this prompt's KV"
 

@@ -20,18 +20,6 @@ from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.layout import FUSED, Axis, DType, Kind, Layout
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = [
-    "CacheFormat",
-    "LayerCache",
-    "View",
-    "choose_format",
-    "describe_placement",
-    "describe_scales",
-    "layout_of",
-    "merge_stages",
-]
-
-
 _PAGE = (Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
 _ORDERS = ((Axis.LAYER, Axis.BLOCK, *_PAGE), (Axis.BLOCK, Axis.LAYER, *_PAGE))
 _UNIFORM_HINT = "Unset VLLM_KV_CACHE_LAYOUT, and use a model whose layers all have the same KV shape."

@@ -15,8 +15,6 @@ from typing import cast
 
 from kvferry.types import BlockId
 
-__all__ = ["Group", "Groups", "TransferOrder", "order_blocks"]
-
 
 @dataclass(frozen=True, slots=True)
 class Group:

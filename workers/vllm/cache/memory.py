@@ -18,8 +18,6 @@ from kvferry.workers.device.pages import DevicePages, PageArray
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["CacheMemory", "as_cache_memory"]
-
 
 class CacheMemory:
     """The allocations of a KV cache, addressed as one range of bytes.

@@ -15,6 +15,7 @@ from kvferry.errors import LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.layout import FUSED, Axis, DType, Kind, Layout
 from kvferry.node import ShardFormat
+from kvferry.workers.handoff.packing import Part, find_held_shards
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.format import (
     CacheFormat,
@@ -42,13 +43,11 @@ from kvferry.workers.vllm.compat.caches import (
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
-from kvferry.workers.vllm.packing.pieces import Layer, Model, Part, find_held_shards, split_state
+from kvferry.workers.vllm.packing.pieces import Layer, Model, split_state
 from kvferry.workers.vllm.topology import Sharding, Topology
 
 if TYPE_CHECKING:
     import torch
-
-__all__ = ["RankCache", "read_groups"]
 
 T = TypeVar("T")
 

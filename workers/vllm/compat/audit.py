@@ -16,18 +16,6 @@ from kvferry.workers.vllm.compat.caches import get_state_alignment
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, Request, VllmConfig
 
-__all__ = [
-    "count_draft_tokens",
-    "describe_settings",
-    "evict_prompt",
-    "find_decoder",
-    "has_token_prompt",
-    "is_packed_for_cpu",
-    "lower_priority",
-    "mask_cpu_page",
-    "view_states",
-]
-
 _SETTINGS = {
     "model_config": "dtype quantization max_model_len enforce_eager",
     "cache_config": "block_size cache_dtype enable_prefix_caching",

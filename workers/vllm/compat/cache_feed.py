@@ -22,8 +22,6 @@ from kvferry.workers.vllm.compat.types import BlockPool
 if TYPE_CHECKING:
     from kvferry.workers.vllm.roles.scheduler import SchedulerContext
 
-__all__ = ["add_route", "follow_pool"]
-
 # The name of the method that kvferry adds to vLLM's engine core, which the API server calls to get prefix cache changes.
 _FEED_METHOD = "kvferry_request_cache_update"
 

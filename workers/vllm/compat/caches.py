@@ -18,22 +18,6 @@ from kvferry.errors import ConfigError
 from kvferry.workers.vllm.cache.groups import Group
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 
-__all__ = [
-    "KINDS",
-    "CacheGroup",
-    "can_resume_prompts",
-    "choose_cache_layout",
-    "get_state_alignment",
-    "has_manager_configs",
-    "is_extensible",
-    "is_latent",
-    "is_layout_forced",
-    "is_rearranged",
-    "is_state",
-    "read_cache_groups",
-    "refuse_cache",
-]
-
 # Each block allocation policy maps to the names of vLLM's spec classes and manager classes that follow it.
 _POLICIES = {
     "full": "FullAttentionSpec MLAAttentionSpec HiddenStateCacheSpec RSWASpec SinkFullAttentionSpec "

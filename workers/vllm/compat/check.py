@@ -8,8 +8,6 @@ from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.features import ADAPTER, Place
 from kvferry.workers.vllm.features.core import CAP_EXTERNAL_HIT
 
-__all__ = ["TESTED", "check_api", "check_remapping", "check_scheduler", "check_worker", "loses_routed_experts"]
-
 TESTED = ADAPTER.tested
 
 

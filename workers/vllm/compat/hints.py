@@ -7,8 +7,6 @@ from typing import Any
 
 from kvferry.workers.vllm.compat.types import Request
 
-__all__ = ["read_retention_seconds"]
-
 # A retention hint without a duration lasts this long. vLLM's own offloading has the same default.
 _DEFAULT_SECONDS = 300.0
 _MAX_SECONDS = 365 * 86400.0

@@ -14,10 +14,9 @@ from functools import partial
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
-from kvferry.workers.vllm.compat.runtime import find_on_stack, intercept
-
-__all__ = ["IdleAffinity", "StepReaders", "pause_between_steps"]
+from kvferry.workers.vllm.compat.runtime import find_on_stack
 
 
 class StepReaders:

@@ -8,26 +8,7 @@ from array import array
 from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
-from kvferry.workers.vllm.metadata import Adapter
-
-__all__ = [
-    "can_hold_back",
-    "can_store",
-    "disable_cascade_attention",
-    "get_adapter",
-    "get_first_sample_id",
-    "get_sample_id",
-    "has_failed",
-    "has_plain_prompt",
-    "has_succeeded",
-    "is_loading",
-    "mark_checkpoint",
-    "mark_junction",
-    "may_reuse_kv",
-    "rehash_blocks",
-    "truncate_prompt",
-    "unchain_block_copies",
-]
+from kvferry.workers.vllm.store.messages import Adapter
 
 
 def has_succeeded(request: Request) -> bool:

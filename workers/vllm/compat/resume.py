@@ -15,24 +15,6 @@ from kvferry.workers.vllm.compat.requests import rehash_blocks
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
 from kvferry.workers.vllm.features import ADAPTER, Place
 
-__all__ = [
-    "abort_all",
-    "advance_grammar",
-    "can_extend_prompt",
-    "can_restore_outputs",
-    "describe_error",
-    "end_results",
-    "extend_prompt",
-    "find_final_output",
-    "find_server_obstacle",
-    "is_streamed",
-    "list_connectors",
-    "read_logprobs",
-    "replay",
-    "restore_outputs",
-    "set_transfer_params",
-]
-
 MESSAGES_LOGGERS = ("vllm.entrypoints.anthropic.serving", "vllm.entrypoints.anthropic.api_router")
 
 

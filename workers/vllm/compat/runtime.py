@@ -21,27 +21,6 @@ from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat.siblings import find_handoff_child
 from kvferry.workers.vllm.compat.types import BlockPool
 
-__all__ = [
-    "ProcessGroups",
-    "fail_calls_on_exit",
-    "find_caller",
-    "find_handoff_sibling",
-    "find_on_stack",
-    "find_parent_config",
-    "gather_from_ranks",
-    "get_host_address",
-    "get_process_groups",
-    "has_load_plan",
-    "intercept",
-    "is_default_quantization",
-    "reserve_for_loads",
-    "watch_adapter_loads",
-    "watch_fenced_steps",
-    "watch_prefix_cache_resets",
-    "watch_weight_rpcs",
-    "watch_weights",
-]
-
 _RELOAD_RPCS = ("reload_weights", "kvferry_fetch_weights", "kvferry_load_checkpoint")
 _WEIGHT_RPCS = (*_RELOAD_RPCS, "finish_weight_update", "kvferry_set_weight_version")
 _LIVENESS_SECONDS = 0.5

@@ -22,8 +22,6 @@ from kvferry.workers.hub import repository_of
 from kvferry.workers.session.managed_options import ApiServer
 from kvferry.workers.vllm.compat.siblings import has_kvferry_subclass
 
-__all__ = ["find_api_server", "find_served_name"]
-
 _SERVER_MODULE = re.compile(r"vllm/entrypoints/.*api_server")
 _CONNECTOR_MODULE = re.compile(r"kv[-_]connector[-_]module[-_]path\W+([\w.]+)")
 _DIRECTORY_SETTING = re.compile(r'"directory"\s*:\s*"([^"]+)"')

@@ -2,8 +2,6 @@
 
 from typing import Any, TypeAlias
 
-__all__ = ["BlockPool", "ConnectorOutput", "KVCacheBlock", "KVCacheBlocks", "KVCacheConfig", "Request", "Step", "VllmConfig"]
-
 BlockPool: TypeAlias = Any
 ConnectorOutput: TypeAlias = Any
 KVCacheBlock: TypeAlias = Any

@@ -17,7 +17,7 @@ from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.features import Place
 from kvferry.workers.vllm.features.hooks import WorkerHooks
 from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Sampled, TokenOutcome, decode, encode
-from kvferry.workers.vllm.handoff.agent import FinishedTransfers
+from kvferry.workers.vllm.handoff.loads import FinishedTransfers
 from kvferry.workers.vllm.roles.messages import StepMetadata
 from kvferry.workers.vllm.roles.worker import WorkerContext
 from kvferry.workers.vllm.topology import Topology

@@ -30,8 +30,6 @@ from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.sidecar.runtime import Runtime
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["FinishedTransfers", "StoreRequest", "TransferAgent"]
-
 # How long an empty step waits for KV to arrive. Without the wait, the engine would spin and take CPU from prefill. The wait also
 # delays new requests, so it is no longer than a short step.
 _IDLE_STEP_SECONDS = 0.005

@@ -28,8 +28,6 @@ from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, 
 from kvferry.workers.vllm.handoff.step_writes import Written
 from kvferry.workers.vllm.metadata import Chunk, LoadHold, Prefix, StepPlan, Writer
 
-__all__ = ["StagingPlanner"]
-
 
 @dataclass(slots=True)
 class _Hold:

@@ -30,8 +30,6 @@ from kvferry.workers.vllm.metadata import LoadHold
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.settings import Settings
 
-__all__ = ["DeviceCache"]
-
 log = logging.getLogger(__name__)
 
 

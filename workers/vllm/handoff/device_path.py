@@ -15,8 +15,6 @@ from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["find_direct_obstacle", "resolve_device_path"]
-
 log = logging.getLogger(__name__)
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 
-__all__ = ["IdleSteps"]
-
 # An engine with requests stops spinning only after this many consecutive empty steps, because pipeline parallelism and
 # asynchronous scheduling put a few empty steps between full ones.
 _MIN_IDLE_STEPS = 4

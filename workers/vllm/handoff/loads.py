@@ -30,8 +30,6 @@ from kvferry.workers.vllm.packing.packer import PackedCredits
 from kvferry.workers.vllm.sidecar.runtime import CONCURRENT_SECONDS, Runtime
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["FinishedTransfers", "Loads"]
-
 log = logging.getLogger(__name__)
 
 # If a prefill engine dies while a decode request waits for its running prefill, the prompt may have crashed it. The router gets

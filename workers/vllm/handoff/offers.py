@@ -27,8 +27,6 @@ from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Chunk, Prefix, Prompt, StepPlan, Writer
 from kvferry.workers.vllm.packing.pieces import BlockTable
 
-__all__ = ["Offers"]
-
 log = logging.getLogger(__name__)
 
 _NOT_STAGED = 'the prefill instance needs "reshard": true, because its cache is not staged'

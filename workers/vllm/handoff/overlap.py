@@ -16,8 +16,6 @@ from dataclasses import replace
 from kvferry.workers.vllm.compat.types import Step
 from kvferry.workers.vllm.metadata import StepPlan
 
-__all__ = ["OverlapPlanner"]
-
 
 class OverlapPlanner:
     """Marks the KV loads that may write their blocks while the previous engine step is still running.

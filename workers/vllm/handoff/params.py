@@ -18,8 +18,6 @@ from kvferry.transfer.exchange.messages import MAX_NAME
 from kvferry.types import RequestId
 from kvferry.workers.vllm.topology import Sharding
 
-__all__ = ["Renewals", "Source", "build_response_params", "get_transfer_id", "source_of"]
-
 _MAX_RANKS = 1024
 _MAX_LAYERS = 4096
 _MAX_DP_RANK = 1 << 20

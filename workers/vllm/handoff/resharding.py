@@ -22,8 +22,9 @@ from kvferry.layout import Layout
 from kvferry.node import HandoffFormat
 from kvferry.types import DevicePath, RequestId
 from kvferry.workers.device.slots import MIN_SLOTS
-from kvferry.workers.vllm.handoff.agent import FinishedTransfers, TransferAgent
+from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.loads import FinishedTransfers
 from kvferry.workers.vllm.metadata import Load, StepPlan
 from kvferry.workers.vllm.settings import Settings
 

@@ -26,8 +26,6 @@ from kvferry.workers.loaded_files import (
 from kvferry.workers.models import hash_checkpoint, read_json
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown
 
-__all__ = ["Checkpoints", "model_directory"]
-
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
 # Also treat --load-format model_share as reading safetensors files, which it does if there is no running peer to copy the weights

@@ -21,8 +21,6 @@ from kvferry.layout import Layout
 from kvferry.workers.models import rope_of
 from kvferry.workers.vllm.compat.runtime import is_default_quantization
 
-__all__ = ["build_fingerprint", "has_plain_pages", "list_backends"]
-
 _DRAFTERS_WITHOUT_KV = ("ngram", "ngram_gpu", "suffix", "medusa", "mlp_speculator")
 
 

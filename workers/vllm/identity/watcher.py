@@ -35,8 +35,6 @@ from kvferry.workers.vllm.identity.status import RankStatus
 from kvferry.workers.vllm.identity.weights import PENDING, Origin, Update, WeightHistory, WeightIdentity, WeightReport, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
 
-__all__ = ["WeightWatcher", "tensor_checksum"]
-
 log = logging.getLogger(__name__)
 
 # The weight transfer backends whose updates can be checksummed, because they pass every tensor through the model's load_weights.

@@ -15,8 +15,6 @@ from kvferry.workers.tensor_fit import read_model, require_fit
 from kvferry.workers.vllm.compat.draft_reload import NamedTensors, WeightsWithDraft, reload_drafter_with_target
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 
-__all__ = ["install_weight_fetcher"]
-
 
 def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int, model_dir: Path) -> None:
     """Add the RPC ``kvferry_fetch_weights`` to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""

@@ -15,18 +15,6 @@ from enum import StrEnum
 from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.weight_status import CHECKPOINT_VERSION, WeightStatus
 
-__all__ = [
-    "PENDING",
-    "EngineWeights",
-    "Origin",
-    "Update",
-    "WeightHistory",
-    "WeightIdentity",
-    "WeightReport",
-    "WeightView",
-    "unknown",
-]
-
 _MAX_VERSION_CHARS = 200
 
 

@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from kvferry.stored import STORE_SOURCES
 
-__all__ = ["PromptMeter"]
-
 # A request that computes fewer tokens than this in a step counts as decoding, perhaps with draft tokens.
 _MIN_PREFILL_TOKENS = 16
 _MAX_STEPS_IN_FLIGHT = 64

@@ -14,8 +14,6 @@ from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorS
 from kvferry.workers.vllm.features import ADAPTER
 from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
-__all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
-
 _FEATURE_PREFIX = "feature:"
 
 

@@ -29,8 +29,6 @@ from kvferry.workers.vllm.metadata import Load
 from kvferry.workers.vllm.packing.pieces import BlockTable, Model, find_rows, list_readers, plan_pieces
 from kvferry.workers.vllm.topology import Sharding
 
-__all__ = ["Batch", "Call", "Packed", "PackedCredits", "Packer"]
-
 _MIXED_PARALLELISM = "one instance has pipeline parallelism and the other has context parallelism"
 _HINT = 'Use the same --block-size on both instances, and set "reshard": true in their kv_connector_extra_config.'
 _MAX_UNITS = 1 << 22

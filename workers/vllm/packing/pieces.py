@@ -24,8 +24,6 @@ from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.packing import Part, find_held_shards
 from kvferry.workers.vllm.topology import Sharding
 
-__all__ = ["BlockTable", "Layer", "Model", "Part", "find_held_shards", "find_rows", "list_readers", "plan_pieces", "split_state"]
-
 _CACHE_SIZE = 64
 
 

@@ -12,8 +12,6 @@ from kvferry.workers.vllm.compat.resume import (
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
 
-__all__ = ["PARAM", "OutputRestorer", "can_continue"]
-
 PARAM = "earlier_output"
 """The key in ``kv_transfer_params`` of the tokens that a resumed request has generated on its previous instance.
 

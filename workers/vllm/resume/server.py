@@ -27,8 +27,6 @@ from kvferry.workers.vllm.resume.messages import KEY, ModelOrder, ModelReport, e
 from kvferry.workers.vllm.resume.request_check import RequestCheck
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
 
-__all__ = ["ServerAdapter"]
-
 _RESPONSES = "/v1/responses"
 _LAST_RESPONSE_EVENTS = (b"event: response.completed\n", b"event: response.incomplete\n")
 

@@ -8,8 +8,6 @@ from pathlib import Path
 from kvferry.control import OpenRank
 from kvferry.workers.session.endpoint import RankEndpoint, Services
 
-__all__ = ["ConnectorEndpoint"]
-
 log = logging.getLogger(__name__)
 
 

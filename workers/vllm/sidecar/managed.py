@@ -21,8 +21,6 @@ from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["count_hosts", "find_role", "start_sidecar"]
-
 _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE}
 
 

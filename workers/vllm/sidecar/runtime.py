@@ -33,8 +33,6 @@ from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.sidecar.endpoint import ConnectorEndpoint
 
-__all__ = ["CONCURRENT_SECONDS", "Runtime", "SidecarConnection"]
-
 log = logging.getLogger(__name__)
 
 

@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 from kvferry.types import BlockId
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock
 
-__all__ = ["EngineBlocks", "Noted"]
-
 
 class Noted(NamedTuple):
     """A block that waits to be stored, with its hash in vLLM's prefix cache at the time it was queued.

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 
 from kvferry.keys import BlockKey, Namespace
 
-__all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "StoredBlock", "list_stored_blocks"]
-
 # When all blocks of a store are retracted at once, each engine step gets at most this many of their events. The scheduler takes a
 # few milliseconds to publish them, whereas the millions of a full store would stall it for seconds.
 MAX_RETRACTED = 1024

@@ -49,8 +49,6 @@ from kvferry.workers.vllm.store.messages import (
     StoreReport,
 )
 
-__all__ = ["Indexes"]
-
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")

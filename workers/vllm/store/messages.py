@@ -15,24 +15,6 @@ from kvferry.keys import Fingerprint, Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.store.events import Change
 
-__all__ = [
-    "CHAIN",
-    "EMPTY_STORE_PLAN",
-    "HIT_TAIL",
-    "Adapter",
-    "Answer",
-    "Copy",
-    "Find",
-    "Inputs",
-    "Order",
-    "Release",
-    "Reserve",
-    "Seal",
-    "StoreAccess",
-    "StorePlan",
-    "StoreReport",
-]
-
 CHAIN = 0
 HIT_TAIL = 1
 

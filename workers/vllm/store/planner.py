@@ -34,8 +34,6 @@ from kvferry.workers.vllm.store.messages import (
     StoreReport,
 )
 
-__all__ = ["StorePlanner", "Tables"]
-
 Tables = Sequence[Sequence[int]]
 """A request's block IDs in each KV cache group."""
 

@@ -35,8 +35,6 @@ from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
 from kvferry.workers.vllm.store.messages import Copy, StoreAccess
 
-__all__ = ["NOTHING_FETCHED", "Fetched", "RankStore", "identify_socket"]
-
 log = logging.getLogger(__name__)
 
 # After a weight update, a rank waits at most this long to attach to the store again, and then continues without it. Another

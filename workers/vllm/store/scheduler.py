@@ -27,8 +27,6 @@ from kvferry.workers.vllm.store.planner import StorePlanner, Tables
 from kvferry.workers.vllm.store.rank import identify_socket
 from kvferry.workers.vllm.store.tails import Tails
 
-__all__ = ["StoreScheduler"]
-
 # The scheduler blocks for up to this long per step for the results of store lookups, which take 1 ms for a short prompt. That is
 # worthwhile because a request without a result cannot join the step, and is delayed by the step's whole duration.
 _WAIT_SECONDS = 0.005

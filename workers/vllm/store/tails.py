@@ -17,8 +17,6 @@ from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
 from kvferry.workers.vllm.store.planner import StorePlanner, Tables
 
-__all__ = ["Tails"]
-
 _Blocks = Mapping[Entry, KVCacheBlock]
 
 

@@ -17,8 +17,6 @@ from kvferry.workers.vllm.store.index import Indexes
 from kvferry.workers.vllm.store.messages import Copy, StorePlan, StoreReport
 from kvferry.workers.vllm.store.rank import Fetched, RankStore
 
-__all__ = ["StoreWorker", "refuse_copies", "refuse_writes"]
-
 # How long an empty step waits for a store copy or RPC instead of spinning. It is short, because it delays new requests.
 _IDLE_STEP_SECONDS = 0.005
 

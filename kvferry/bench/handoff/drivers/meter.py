@@ -8,8 +8,6 @@ from collections.abc import Iterable
 from multiprocessing.connection import Connection
 from typing import NamedTuple, NoReturn
 
-__all__ = ["Meter", "Usage", "serve_calls", "sum_usage"]
-
 
 class Usage(NamedTuple):
     """CPU time, including the kernel's, and voluntary context switches."""

@@ -20,8 +20,6 @@ from kvferry.common.options import set_foreign_variables
 from kvferry.layout import Layout
 from kvferry.types import Path
 
-__all__ = ["NixlRank", "NixlSpec", "list_variables", "run_nixl_rank"]
-
 
 class NixlSpec(NamedTuple):
     """Start-up parameters of a rank. ``memory`` is the PID and file descriptor of its KV cache."""

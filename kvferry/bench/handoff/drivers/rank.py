@@ -30,8 +30,6 @@ from kvferry.workers.vllm.topology import Topology
 if TYPE_CHECKING:
     from kvferry.workers.device.base import DeviceEvent
 
-__all__ = ["Rank", "RankSpec", "run_rank"]
-
 _FINGERPRINT = Fingerprint(model="bench", revision="0", dtype="bfloat16")
 _POLL_SECONDS = 0.001
 

@@ -18,8 +18,6 @@ from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.native import _core
 
-__all__ = ["Counters", "run_sidecar"]
-
 
 class Counters(NamedTuple):
     """A sidecar's totals since it started.

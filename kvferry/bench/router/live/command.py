@@ -30,8 +30,6 @@ from kvferry.sim.router import Simulation
 from kvferry.sim.scenarios import DESCRIPTIONS, apply_scenario
 from kvferry.sim.workload import measure_rate, set_rate
 
-__all__ = ["run"]
-
 _SETTLE_SECONDS = 3.0  # A router serves requests before it has checked all instances.
 _PROGRESS_SECONDS = 15.0
 _STAGGER_SECONDS = 0.7  # Keeps the routers' bursts from competing for the CPU.

@@ -9,8 +9,6 @@ from functools import partial
 from kvferry.common.options import option
 from kvferry.sim.config import Scenario, SimOptions
 
-__all__ = ["LiveConfig"]
-
 _comparison = partial(option, "", group="comparison", metavar="COMMAND")
 
 

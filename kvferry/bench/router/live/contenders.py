@@ -14,9 +14,7 @@ from kvferry.bench.router.routers import RouterProcess, build_own_command, build
 from kvferry.sim.baselines import Sglang
 from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.inputs import build_objectives
-from kvferry.sim.router import Routing
-
-__all__ = ["Contender", "list_contenders"]
+from kvferry.sim.routing import Routing
 
 _PEER_POLICIES = {
     "vllm-router": ("kv_aware", "cache_aware", "round_robin"),

@@ -30,8 +30,6 @@ from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.workload import TOKEN_CHARS
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId
 
-__all__ = ["MockCluster"]
-
 _MAX_BODY_BYTES = 64 << 20
 _CALL_SECONDS = 30.0
 _TTL_SECONDS = 86400.0

@@ -9,8 +9,6 @@ from contextlib import contextmanager
 
 from simpy import Environment, Event
 
-__all__ = ["RealTime"]
-
 
 class RealTime:
     """Keeps ``env`` in step with the loop's clock. A late timer delays responses, but not the events that follow it.

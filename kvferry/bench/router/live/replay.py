@@ -16,8 +16,6 @@ from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Outcome
 from kvferry.sim.workload import render_prompt
 
-__all__ = ["replay"]
-
 
 async def replay(session: aiohttp.ClientSession, requests: Sequence[Request], block_tokens: int) -> list[Outcome | None]:
     """Return each request's outcome, or None if it failed or lost tokens. Arrivals do not wait for responses."""

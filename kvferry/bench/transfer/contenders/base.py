@@ -16,8 +16,6 @@ from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Pages
 from kvferry.types import Path
 
-__all__ = ["Initiator", "Move", "Prepared", "Setup", "Target"]
-
 Move = Callable[[], None]
 """Transfers one batch and returns once the initiator sees it complete. It can be called repeatedly."""
 

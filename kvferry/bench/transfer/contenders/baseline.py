@@ -17,8 +17,6 @@ import kvferry.native._core as _core
 from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
 from kvferry.bench.transfer.workload import Offsets, Pages
 
-__all__ = ["CopyInitiator", "CopyTarget", "SocketInitiator", "SocketTarget"]
-
 _PORT = struct.Struct("<H")
 
 

@@ -24,8 +24,6 @@ from kvferry.transfer.native.verbs import connect_verbs
 from kvferry.transfer.protocol.sockets import parse_host_port, set_options
 from kvferry.types import Path
 
-__all__ = ["KvferryInitiator", "KvferryTarget"]
-
 _NUMBER = struct.Struct("<Q")
 _EPOCH = 1
 _TAG = bytes(16)

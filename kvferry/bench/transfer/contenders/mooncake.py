@@ -11,8 +11,6 @@ from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Pages
 from kvferry.common.options import set_foreign_variables
 
-__all__ = ["MooncakeInitiator", "MooncakeTarget"]
-
 _MAX_DESCRIPTORS = 1024
 """Descriptors per call. At Mooncake's default queue size, a call with 4,096 fails, and so does every later call."""
 _HEADER_BYTES = 8

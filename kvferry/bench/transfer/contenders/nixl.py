@@ -18,8 +18,6 @@ from kvferry.bench.transfer.workload import Offsets, Pages
 from kvferry.common.options import set_foreign_variables
 from kvferry.types import Path
 
-__all__ = ["DEFAULT", "TUNED", "NixlInitiator", "NixlSettings", "NixlTarget"]
-
 
 @dataclass(frozen=True, slots=True)
 class NixlSettings:

@@ -14,10 +14,9 @@ from kvferry.transfer.native import Endpoint
 from kvferry.transfer.native.verbs import VerbsLink, serve_verbs
 from kvferry.transfer.protocol.wire import RailInfo
 from kvferry.transfer.verbs.adapters import Adapters
-from kvferry.transfer.verbs.connection import Queue, QueueAddress, sending_queue
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.connection import Queue, sending_queue
 from kvferry.transfer.verbs.served import ServedRail
-
-__all__ = ["Rails"]
 
 
 class Rails:

@@ -10,8 +10,6 @@ from kvferry.bench.transfer.config import BenchPeer
 from kvferry.bench.transfer.contenders.base import Initiator, Setup, Target
 from kvferry.types import Path
 
-__all__ = ["Impl", "count_data_threads", "make_initiator", "make_target", "peer_impl"]
-
 _NO_PAIR = "perftest runs its own processes and has no initiator or target class"
 _MAX_DEFAULT_COPY_THREADS = 4  # Matches the default in kvferry/native/endpoint.cpp.
 

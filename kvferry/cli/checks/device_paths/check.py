@@ -26,8 +26,6 @@ from kvferry.security.tokens import REMEDIES
 from kvferry.transfer.protocol.wire import Name, validate
 from kvferry.types import DevicePath
 
-__all__ = ["DevicePathCheck"]
-
 T = TypeVar("T")
 
 _WHAT = "device paths"

@@ -24,8 +24,6 @@ from kvferry.workers.client.memory.arrays import Array
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.device.pages import Bytes
 
-__all__ = ["Rank", "serve"]
-
 # One rank of Llama-70B at TP8 has one KV head of 128 16-bit values.
 _NUM_LAYERS = 80
 _HEAD_BYTES = 256

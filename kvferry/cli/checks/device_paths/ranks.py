@@ -17,8 +17,6 @@ from typing import Any
 from kvferry.cli.checks.device_paths.verdict import Failure, Fault
 from kvferry.common.installation import build_module_command
 
-__all__ = ["COMMAND", "Ranks"]
-
 COMMAND = build_module_command("kvferry.cli.checks.device_paths.rank")
 
 _EXIT_SECONDS = 5.0

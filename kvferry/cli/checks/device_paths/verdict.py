@@ -10,8 +10,6 @@ from enum import Enum
 from kvferry.cli.checks.row import CheckState, Row
 from kvferry.types import DevicePath
 
-__all__ = ["PATHS", "Engine", "Failure", "Fault", "Outcome", "Rate", "describe", "recommend"]
-
 PATHS = (DevicePath.STAGED, DevicePath.RDMA, DevicePath.NIXL)
 """The paths to test."""
 

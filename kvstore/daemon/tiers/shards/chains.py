@@ -16,8 +16,6 @@ from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.node import ShardFormat
 
-__all__ = ["Chains", "Named", "NamedChains"]
-
 _MAX_INLINE_TOKENS = 2048  # Longer prompts are hashed on a thread, so that the event loop keeps serving hand-offs.
 _MAX_INLINE_NAMES = 256
 _TOKEN = np.dtype("<u4")

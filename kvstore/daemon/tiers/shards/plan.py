@@ -12,8 +12,6 @@ from kvferry.node import ShardFormat
 from kvferry.transfer.plan import Plan, plan, require_compatible
 from kvferry.types import BlockId
 
-__all__ = ["group_replicas", "plan_slot", "plan_slots"]
-
 
 def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[tuple[ShardFormat, Plan]]]:
     """Plan the byte copies that merge the ranks' KV ``shards`` into one full block of the format ``whole``.

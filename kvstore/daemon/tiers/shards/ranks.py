@@ -31,8 +31,6 @@ from kvferry.transfer import native
 from kvferry.transfer.plan import Plan
 from kvferry.transfer.regions import Bytes
 
-__all__ = ["Rank", "Ranks"]
-
 log = logging.getLogger(__name__)
 
 R = TypeVar("R")

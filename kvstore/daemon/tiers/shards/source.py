@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.disk import DiskTier
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-__all__ = ["ShardSource"]
-
 log = logging.getLogger(__name__)
 
 _MAX_READS_AT_ONCE = 16

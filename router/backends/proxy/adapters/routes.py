@@ -19,9 +19,10 @@ from kvferry.common.protocol.adapters import MAX_ADAPTERS, MAX_BODY_BYTES, VERSI
 from kvferry.common.waiting import shield
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.router.admission.peers import Peers
-from kvferry.router.api.auth import KeyRole, get_engine_headers, get_principal
+from kvferry.router.api.auth import get_engine_headers, get_principal
 from kvferry.router.api.errors import error_response, json_response, plain_error_response
 from kvferry.router.api.headers import filter_headers
+from kvferry.router.api.keys import KeyRole
 from kvferry.router.backends.proxy.adapters import calls, sagemaker
 from kvferry.router.backends.proxy.adapters.plan import Order, Result, choose_model, choose_response
 from kvferry.router.backends.proxy.backend import ProxyBackend

@@ -19,8 +19,6 @@ from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
 from kvferry.router.backends.proxy.failover.transcript import PARSED, Transcript, format_event, get_text, is_parsed, parse_event
 from kvferry.router.payloads.bodies import is_set
 
-__all__ = ["Continuation"]
-
 _INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 _DEFAULT_COMPLETION_TOKENS = 16
 _MAX_DETOKENIZED_TOKENS = 2048

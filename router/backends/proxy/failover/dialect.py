@@ -8,8 +8,6 @@ from typing import Any
 
 from kvferry.router.payloads.bodies import is_set
 
-__all__ = ["Dialect", "list_stops"]
-
 _MAX_STOP_CHARS = 256
 # The values of request fields that allow a failover. Others need state that a prompt cannot restore, or give several sequences.
 _NEUTRAL: dict[str, object] = {

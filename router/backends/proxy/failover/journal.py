@@ -12,8 +12,6 @@ from typing import Any
 from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
 from kvferry.router.payloads.bodies import is_set
 
-__all__ = ["Journal"]
-
 _MAX_TOKENS_PER_CHAR = 4
 
 _NUM_FIRST_EVENTS = 4

@@ -10,8 +10,6 @@ from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.payloads.bodies import is_set, parse, write
 from kvferry.router.payloads.sse import DONE, split_event
 
-__all__ = ["PARSED", "Transcript", "format_event", "get_text", "is_parsed", "parse_event"]
-
 PARSED = "the output went through a reasoning or tool parser"
 
 _MAX_TAIL_CHARS = 256

@@ -14,8 +14,6 @@ from kvferry.router.api.headers import add_field
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.payloads.spliced import MAX_COPIED_BYTES, Outgoing, Piece
 
-__all__ = ["Connection"]
-
 _MAX_HEAD_BYTES = 128 << 10
 _CHUNK_END = b"\n\n\r\n"
 

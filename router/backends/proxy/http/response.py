@@ -11,8 +11,6 @@ from multidict import CIMultiDict
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 
-__all__ = ["Lend", "Response", "Shortcut", "Source"]
-
 Lend = Callable[["Source"], bool]
 
 # With this much of a stream unread, the router stops reading from the engine.

@@ -27,8 +27,6 @@ from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.payloads.spliced import Outgoing
 
-__all__ = ["Session", "WebSocket", "create_tls_context"]
-
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost. Health checks are
 # frequent enough to keep their connection.

@@ -40,8 +40,6 @@ from kvferry.router.scheduling.policy import Demand
 from kvferry.router.shared.erased import ErasedTenants
 from kvferry.types import NodeAddress
 
-__all__ = ["PrefixFinder", "StoredPrefix"]
-
 _TOKENIZE_SECONDS = 0.25  # The base timeout for tokenizing a prompt. A long text gets more.
 _QUEUED_TOKENIZE_SECONDS = 5.0  # The timeout for a queued request, which does not wait for the result.
 _LEARN_DELAY_SECONDS = 0.1  # Background tokenizing waits until the API servers have tokenized the request itself.

@@ -19,8 +19,6 @@ from kvferry.router.request.tokens import Tokens
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.recent import RecentHashes
 
-__all__ = ["KnownPrompt", "KnownPrompts", "Prompt", "cut_excerpts", "replace_end"]
-
 _MAX_BYTES = 128 << 20
 # Memory for first turns, many of which are never continued. It is enough for the largest prompt and its tokens.
 _MAX_FIRST_TURN_BYTES = 32 << 20

@@ -20,8 +20,6 @@ from kvferry.router.payloads.bodies import splice, write
 from kvferry.router.payloads.raw import Raw, outline
 from kvferry.router.request.tokens import Tokens, parse_tokens, to_tokens
 
-__all__ = ["NotTokenizedError", "Tokenizer"]
-
 # The time limit grows with the text. vLLM needs about half of this.
 _SECONDS_PER_BYTE = 2e-6
 _MAX_EXTRA_SECONDS = 10.0

@@ -27,8 +27,6 @@ from kvferry.router.request.move import Move
 from kvferry.router.request.run import Run
 from kvferry.router.scheduling.scheduler import Scheduler
 
-__all__ = ["Movable", "Mover", "has_media_url"]
-
 # How long a target has to take over, during which a stream pauses. It doubles with each try, in case the KV must be recomputed.
 _FIRST_MOVE_SECONDS = 15.0
 _MAX_MOVE_SECONDS = 40.0  # Load balancers commonly close a stream after 50 or 60 s of silence.

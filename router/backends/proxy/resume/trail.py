@@ -30,8 +30,6 @@ from kvferry.common.protocol.trails import (
 from kvferry.errors import ProtocolError
 from kvferry.router.payloads.bodies import is_set
 
-__all__ = ["Trail", "find_obstacle", "split_withheld"]
-
 # A token takes about 35 bytes, and 30 more for each log probability.
 _MAX_BYTES = 64 << 20
 _EVENT_END = b"}\n\n"

@@ -10,7 +10,7 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, PeerUnavailableError, ProtocolError
 from kvferry.handoff import DataEndpoint, PagesReady
 from kvferry.kvstore.daemon.blocks.device_grants import DeviceGrants
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import NodeAddress
 from tests.support.daemons import FINGERPRINT, LAYOUT

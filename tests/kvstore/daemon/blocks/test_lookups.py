@@ -9,8 +9,9 @@ from random import Random
 from kvferry.clock import ManualClock
 from kvferry.errors import Stage
 from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.kvstore.daemon.blocks.lookups import Lookups
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import DType, Layout
 from kvferry.stored import LookupPart, MissCount, MissReason, NamespaceUse
 from kvferry.types import OwnerId, RequestId

@@ -22,8 +22,8 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.blocks.ledger import DEADLOCK_SECONDS
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import DEADLOCK_SECONDS, GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.transfer.integrity.checksums import CHECKSUM_EVERY
 from kvferry.types import BlockState, Epoch, GrantId, OwnerId, Pin, PoolCounts, RequestId, Verify, decode_owner, prefill_owner
 from tests.kvstore.daemon.blocks.store_rig import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows

@@ -18,7 +18,8 @@ from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, OutOfBlocksError, PeerUnavailableError
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.layout import DType, Layout
 from kvferry.transfer.plan import Offsets
 from kvferry.types import BlockId, GrantId, OwnerId, RequestId, decode_owner

@@ -15,7 +15,8 @@ from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner
 from tests.kvstore.daemon.blocks.store_rig import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows

@@ -13,7 +13,8 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, ProtocolError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Namespace
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.node import WorkerInfo
 from kvferry.transfer.transport import TrafficClass

@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 from kvferry.clock import ManualClock
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.replication.peer_reader import StripedRead
 from kvferry.kvstore.daemon.replication.puller import Reservation
 from kvferry.layout import DType, Layout
+from kvferry.transfer.receive.windows import Windows
 from kvferry.types import OwnerId, RequestId, decode_owner
 
 LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1, blocks=20)

@@ -13,7 +13,8 @@ import numpy as np
 from kvferry.clock import ManualClock
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache.pool import CachePool
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 from kvferry.kvstore.objects.bucket import Bucket
@@ -21,6 +22,7 @@ from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
+from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import BlockId, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role

@@ -20,10 +20,11 @@ from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
 from kvferry.kvstore.daemon.blocks import slots
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
 from kvferry.kvstore.daemon.blocks.slots import SlotBuffer, ignore_progress
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.cache.pool import CachePool
-from kvferry.kvstore.daemon.pools.base import WorkerSession
+from kvferry.kvstore.daemon.pools.state import WorkerSession
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
 from kvferry.kvstore.daemon.tiers import disk_blocks
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
@@ -35,6 +36,7 @@ from kvferry.kvstore.value_heads import Version
 from kvferry.layout import DType, Layout
 from kvferry.node import DiskUse, WorkerInfo
 from kvferry.transfer.engine import Engine
+from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import BlockId, DiskWrite, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role

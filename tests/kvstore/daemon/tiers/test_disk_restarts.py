@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
+from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.keys import BlockKey, Namespace, block_keys
-from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.node import DiskUse
 from kvferry.proto.codec import api

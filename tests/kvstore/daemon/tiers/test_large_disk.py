@@ -10,7 +10,8 @@ import numpy as np
 
 from kvferry.clock import ManualClock
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.pool.deadlines import Deadlines

@@ -3,7 +3,8 @@
 from random import Random
 
 from kvferry.clock import ManualClock
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import Store
 from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
 from kvferry.kvstore.objects.rechecks import Rechecks
 from kvferry.kvstore.objects.runs import RUN_BLOCKS

@@ -26,12 +26,14 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffOutcome, HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.blocks.store import GrantNumbers, PoolGeneration, Store, Windows
+from kvferry.kvstore.daemon.blocks.ledger import GrantNumbers
+from kvferry.kvstore.daemon.blocks.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.transfers import outgoing as pushes_module
 from kvferry.kvstore.daemon.transfers.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.transfers.outgoing import OutgoingTransfers
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.native import Doorbell
+from kvferry.transfer.receive.windows import Windows
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.send.doorbell import Kind

@@ -17,12 +17,12 @@ from types import SimpleNamespace
 import pytest
 
 from kvferry.common.metrics import Metrics
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.prefixes import finder, known_prompts, next_turns
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.cluster import Cluster
-from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.payloads.bodies import read
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import Role

@@ -4,8 +4,9 @@ from itertools import permutations
 
 import pytest
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
+from kvferry.router.fleet.engine_cache import EngineCache
 
 
 @pytest.mark.parametrize("kinds", list(permutations(["mamba", "sliding_window", "full_attention"])))

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvferry.router.backends.proxy.resume.moves import has_media_url
+from kvferry.router.backends.proxy.resume.movable import has_media_url
 from kvferry.router.payloads.bodies import MAX_PARSED_BYTES, read
 
 URL = "http://127.0.0.1/a.png"

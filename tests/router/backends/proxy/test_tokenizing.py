@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.keys import Fingerprint, block_keys
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
-from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.payloads.bodies import read
 from kvferry.router.request.tokens import hash_keys, parse_tokens, to_tokens
 from tests.router.backends.proxy.chats import build_chat, needs_core

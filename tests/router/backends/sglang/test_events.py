@@ -2,8 +2,9 @@
 
 import pytest
 
+from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
-from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
+from kvferry.router.fleet.engine_cache import EngineCache
 
 
 @pytest.mark.parametrize("pages", [[[1, 2], [3, 4]], [[[1, 2], [2, 3]], [[3, 4], [4, 5]]]], ids=["tokens", "bigrams"])

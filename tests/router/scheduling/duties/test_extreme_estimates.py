@@ -8,7 +8,8 @@ import pytest
 
 from kvferry.common.protocol.steps import StepMeter, StepTotals, is_plausible
 from kvferry.router.admission.capacity import Capacity, Headroom
-from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.pressure import measure_pressure
 from kvferry.router.estimates.batch import BatchReport
 from kvferry.router.estimates.lengths import Responses

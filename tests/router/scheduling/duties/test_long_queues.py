@@ -4,7 +4,9 @@ from random import Random
 
 import pytest
 
-from kvferry.router.admission.controller import Controller, Entry, Limits
+from kvferry.router.admission.controller import Controller
+from kvferry.router.admission.limits import Limits
+from kvferry.router.admission.queue import Entry
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.types import Role

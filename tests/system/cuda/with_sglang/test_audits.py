@@ -8,8 +8,9 @@ import pytest
 import torch
 
 from kvferry.common.protocol.audits import VERSION, Action, Engine, Order, Sketch
+from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.reading import Reading
-from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
+from kvferry.workers.sglang.audit.sketcher import Sketcher
 from kvferry.workers.sglang.compat import audit_holds
 from tests.sglang.cache.state_pools import MODELS
 from tests.system.cuda.conftest import GPU

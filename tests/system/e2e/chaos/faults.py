@@ -26,8 +26,6 @@ from tests.system.e2e.chaos.plan import Fault, Kind
 from tests.system.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.system.e2e.cluster_process import ClusterProcess
 
-__all__ = ["act"]
-
 _PIDFD_GETFD = 438  # the number of the system call, the same on all machines; Python has no name for it
 _CALL_SECONDS = 2.0
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from random import Random
 
-__all__ = ["Fault", "Kind", "adapt_to_vllm", "plan"]
-
 
 class Kind(Enum):
     KILL = "kill"

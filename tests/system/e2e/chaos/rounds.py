@@ -19,8 +19,6 @@ from tests.system.e2e.cluster_process import ClusterProcess, children, command_l
 from tests.system.e2e.load import LONGEST_ASK, Load, Tally, make_asks, put_under_load
 from tests.vllm.support.engines import ENVIRONMENT
 
-__all__ = ["CLIENTS", "Result", "Round", "play", "rounds"]
-
 CLIENTS = 12
 """Three of four hold a stream open all the time."""
 

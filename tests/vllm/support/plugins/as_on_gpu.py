@@ -13,8 +13,6 @@ from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.device import EmulatedDevice
 
-__all__ = ["ConnectorAsOnGpu", "schedule_ahead"]
-
 _GATE_SECONDS = 120
 
 

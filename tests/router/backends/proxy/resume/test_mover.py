@@ -12,7 +12,8 @@ import pytest
 from kvferry.common.protocol.features import FeatureOff, OptionalFeature
 from kvferry.common.protocol.trails import ACTION_HEADER, Action, Computation, Feature, Offer, Output, Record
 from kvferry.errors import DeadlineExceededError, ProtocolError, Stage, Where
-from kvferry.router.backends.proxy.resume.moves import Movable, Mover
+from kvferry.router.backends.proxy.resume.movable import Movable
+from kvferry.router.backends.proxy.resume.moves import Mover
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.registry import Registry
