@@ -62,7 +62,8 @@ def _start_features() -> None:
     from kvferry.workers.features.loops import report_failing_loops
     from kvferry.workers.features.selection import VARIABLE
     from kvferry.workers.vllm.compat import server, shutdown
-    from kvferry.workers.vllm.features import ADAPTER, Place
+    from kvferry.workers.vllm.compat.names import Place
+    from kvferry.workers.vllm.features import ADAPTER
 
     open_journal()
     report_failing_loops()
@@ -96,7 +97,7 @@ def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest
     if uses_kvferry(getattr(args, "kv_transfer_config", None)) and not hasattr(app.state, "kvferry"):
         from kvferry.workers.features.route import add_report_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
-        from kvferry.workers.vllm.server.middleware import ServerMiddleware
+        from kvferry.workers.vllm.roles.api_server import ServerMiddleware
 
         app.state.kvferry = ServerAdapter(app.state)
         app.add_middleware(ServerMiddleware, outer_app=app, adapter=app.state.kvferry)

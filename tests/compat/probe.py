@@ -117,7 +117,7 @@ def describe_metrics():
     from prometheus_client import Counter, Gauge, Histogram
 
     from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
-    from kvferry.workers.vllm.metrics import stats
+    from kvferry.workers.vllm.roles import stats
 
     with mock.patch("prometheus_client.CollectorRegistry.register") as register:
         Metrics()
@@ -130,7 +130,7 @@ def describe_metrics():
 
 def describe_connector():
     """Show how the connector reads every setting, and how it reads and writes every key of ``kv_transfer_params``."""
-    from kvferry.workers.vllm.handoff.params import Source, build_response_params, get_transfer_id, source_of
+    from kvferry.workers.vllm.messages.params import Source, build_response_params, get_transfer_id, source_of
     from kvferry.workers.vllm.settings import settings_of
 
     settings = {"socket_dir": "/run/p-{rank}", "store_dir": "/run/s-{rank}"}

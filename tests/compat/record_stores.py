@@ -9,7 +9,7 @@ from kvferry.control import PinPrompt
 from kvferry.keys import block_keys
 from kvferry.proto.codec import api
 from kvferry.types import Pin
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.store.chains import Chains
 from tests.compat import snapshots, stores
 from tests.kvstore.daemon.conftest import POOL, WORKER

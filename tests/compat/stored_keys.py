@@ -16,7 +16,7 @@ from kvferry.layout import FUSED, DType, Layout
 from kvferry.workers.client.manifest import Handle
 from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.store.chains import Chains
 from tests.compat.snapshots import RELEASED
 

@@ -4,7 +4,8 @@ Read ``connector`` first. vLLM loads it, and it delegates to one of the ``roles`
 process and ``worker_side`` in each rank. For each engine step, the scheduler sends the ranks a *plan* (``metadata``), and each
 rank replies with a *report*. That is the core, which patches nothing. ``features`` declares it, and all that is added to it.
 ``settings``, ``topology`` and ``constraints`` read and check the configuration. ``records`` has the scheduler's state of each
-request. ``nans`` contains a request's NaNs.
+request, and ``groups`` says which of a prompt's blocks each KV cache group must transfer. ``nans``
+contains a request's NaNs. Imports point down the layers that ``pyproject.toml`` lists.
 
 The folders have the same names as those of the SGLang adapter where they do the same job:
 

@@ -14,15 +14,16 @@ from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device
 from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.vllm.compat import api
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
-from kvferry.workers.vllm.features import ADAPTER, Place
-from kvferry.workers.vllm.features.hooks import LayoutHooks
+from kvferry.workers.vllm.features import ADAPTER
+from kvferry.workers.vllm.hooks.events import LayoutHooks
+from kvferry.workers.vllm.hooks.setup import read_setup
+from kvferry.workers.vllm.hooks.steps import RankHandshake, StepMetadata
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
-from kvferry.workers.vllm.metrics.stats import Metrics, Stats, add_feature_changes
-from kvferry.workers.vllm.roles.messages import RankHandshake, StepMetadata
 from kvferry.workers.vllm.roles.scheduler import SchedulerConnector
-from kvferry.workers.vllm.roles.setup import read_setup
+from kvferry.workers.vllm.roles.stats import Metrics, Stats, add_feature_changes
 from kvferry.workers.vllm.roles.worker import WorkerConnector
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.worker_side import RankReport

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.api import can_load_replayed_windows
 from kvferry.workers.vllm.compat.caches import (
     CacheGroup,
@@ -15,6 +14,7 @@ from kvferry.workers.vllm.compat.caches import (
 )
 from kvferry.workers.vllm.compat.check import loses_routed_experts
 from kvferry.workers.vllm.compat.types import VllmConfig
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import read_topology
 

@@ -11,8 +11,8 @@ from hashlib import blake2b
 
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.handoff.params import Source
-from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Adapter, StoreAccess, StorePlan
+from kvferry.workers.vllm.messages.params import Source
+from kvferry.workers.vllm.messages.store import EMPTY_STORE_PLAN, Adapter, StoreAccess, StorePlan
 from kvferry.workers.vllm.topology import Sharding
 
 _DIGEST_BYTES = 16

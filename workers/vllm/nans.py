@@ -24,12 +24,11 @@ from kvferry.workers.vllm.audit.layers import describe_layers
 from kvferry.workers.vllm.compat import nans as compat
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.zeroing import BlockZeroing
-from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
+from kvferry.workers.vllm.hooks.events import SchedulerHooks, WorkerHooks
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm.compat.types import Request, Step
-    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-    from kvferry.workers.vllm.roles.worker import WorkerContext
+    from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
     from kvferry.workers.vllm.worker_side import WorkerSide
 
 log = logging.getLogger(__name__)

@@ -18,9 +18,9 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.compat.pausing import finish_transfers, preempt_loaded
 from kvferry.workers.vllm.compat.runtime import find_on_stack, require_on_stack
 from kvferry.workers.vllm.compat.types import Request, Step
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
 
 log = logging.getLogger(__name__)
 

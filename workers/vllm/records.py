@@ -11,7 +11,7 @@ from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import copy_tokens
 from kvferry.workers.vllm.compat.types import KVCacheBlock, Request
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import digest_of
 
 

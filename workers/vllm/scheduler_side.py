@@ -17,7 +17,6 @@ from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
 from kvferry.workers.features import report_off, report_on
-from kvferry.workers.vllm.cache.groups import Groups, order_blocks
 from kvferry.workers.vllm.compat.checksums import drop_checksums, lacks_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
@@ -33,15 +32,16 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.speculation import rewind
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
-from kvferry.workers.vllm.handoff.params import Renewals, Source, source_of
+from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.handoff.prefills import PrefillPlanner
 from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import PENDING, EngineWeights, WeightIdentity, WeightReport
+from kvferry.workers.vllm.messages.params import Renewals, Source, source_of
+from kvferry.workers.vllm.messages.store import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.metadata import Load, SidecarStatus, StepPlan
-from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
+from kvferry.workers.vllm.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Record, RecordTable, RequestView, Wait
-from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Topology
 

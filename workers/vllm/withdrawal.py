@@ -9,17 +9,16 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.compat.liveness import call_cores
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.zeroing import BlockZeroing
-from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
+from kvferry.workers.vllm.hooks.events import SchedulerHooks, WorkerHooks
 from kvferry.workers.vllm.worker_side import RankReport
 from kvferry.workers.withdrawal.logits import NanCounter
 from kvferry.workers.withdrawal.middleware import WithdrawalMiddleware
 from kvferry.workers.withdrawal.state import WithdrawalState
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.roles.messages import StepMetadata
-    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-    from kvferry.workers.vllm.roles.worker import WorkerContext
-    from kvferry.workers.vllm.server.middleware import ServerContext
+    from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
+    from kvferry.workers.vllm.hooks.steps import StepMetadata
+    from kvferry.workers.vllm.server.context import ServerContext
 
 _METHOD = "kvferry_exchange_withdrawals"
 

@@ -27,14 +27,12 @@ from kvferry.workers.device.adapters import describe_gpu
 from kvferry.workers.device.base import Device
 from kvferry.workers.features import report_off
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.polling import IdleAffinity
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
 from kvferry.workers.vllm.handoff.agent import StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.handoff.loads import FinishedTransfers
@@ -43,11 +41,13 @@ from kvferry.workers.vllm.identity.fingerprint import list_kv_settings
 from kvferry.workers.vllm.identity.rank import RankWeights
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
+from kvferry.workers.vllm.messages.audit import RankSketch
+from kvferry.workers.vllm.messages.first_token import Sampled, TokenOutcome
+from kvferry.workers.vllm.messages.store import StoreReport
 from kvferry.workers.vllm.metadata import Load, LoadHold, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import NOTHING_FETCHED, RankStore
 from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies, refuse_writes
 from kvferry.workers.vllm.topology import Topology

@@ -24,9 +24,9 @@ from kvferry.proto.codec import api
 from kvferry.types import RequestId, Role
 from kvferry.workers.attachment import request_pool
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.cache.groups import Groups
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
-from kvferry.workers.vllm.store.messages import StoreReport
+from kvferry.workers.vllm.messages.store import StoreReport
 from kvferry.workers.vllm.store.rank import RankStore
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.store.worker import StoreWorker

@@ -17,7 +17,7 @@ from kvferry.layout import Axis
 from kvferry.proto.codec import rpc
 from kvferry.types import Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from tests.support.daemons import FINGERPRINT, LAYOUT, Worker, directory_server, eventually, worker_info

@@ -19,7 +19,7 @@ from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Kv
 from kvferry.router.request.timeline import Timeline
 from kvferry.router.request.ttft import TtftStage, split_ttft
 from kvferry.types import Path, Role
-from kvferry.workers.vllm.first_token.messages import TokenOutcome
+from kvferry.workers.vllm.messages.first_token import TokenOutcome
 
 
 def split(engine, calls, first_token_at, transfer=None):

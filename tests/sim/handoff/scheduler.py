@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from kvferry.common.protocol.digest import Field, with_field
-from kvferry.workers.vllm.cache.groups import Groups, order_blocks
+from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.handoff import agent as agent_module
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner

@@ -34,7 +34,7 @@ from kvferry.workers.handoff import receiver as staged_receiver
 from kvferry.workers.handoff.direct import paths, speeds
 from kvferry.workers.handoff.direct.transfers import DirectTransfers
 from kvferry.workers.vllm.handoff import loads
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from tests.sim import data_net
 from tests.sim.checked_store import WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet

@@ -19,7 +19,7 @@ from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import Erase
 from kvferry.proto.codec import api, rpc
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.store.chains import Chains
 from tests.sim.store.hosts import Host, Tenant
 from tests.sim.store.oracle import fill_blocks

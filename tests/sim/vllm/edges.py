@@ -29,7 +29,8 @@ from kvferry.workers.vllm import connector, metadata
 from kvferry.workers.vllm.audit import hooks  # noqa: F401 - an import during a run would keep that run's clock
 from kvferry.workers.vllm.cache import rank
 from kvferry.workers.vllm.handoff import device_cache, loads
-from kvferry.workers.vllm.roles import setup, worker
+from kvferry.workers.vllm.hooks import setup
+from kvferry.workers.vllm.roles import worker
 from kvferry.workers.vllm.sidecar import runtime
 from kvferry.workers.vllm.store import chains, index
 from kvferry.workers.vllm.store import rank as store_rank

@@ -10,7 +10,8 @@ from unittest import mock
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.features import feature_set
-from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.compat.names import Place
+from kvferry.workers.vllm.features import ADAPTER
 from tests.sim.vllm.scenarios import SCENARIOS
 from tests.sim.vllm.world import World
 from tests.support.engine_names.losses import list_cases, rename_name

@@ -11,9 +11,9 @@ import msgspec
 from kvferry.common.prefixes import prompt_keys
 from kvferry.transfer.exchange.serving.deliveries import Deliveries
 from kvferry.workers.vllm import scheduler_side
-from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.compat import first_token
 from kvferry.workers.vllm.first_token import scheduler as token_scheduler
+from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.handoff import prefills
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
 from kvferry.workers.vllm.handoff.offers import Offers

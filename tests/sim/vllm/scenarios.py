@@ -11,9 +11,9 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
 from kvferry.errors import ConfigError
+from kvferry.workers.vllm.hooks.steps import RankHandshake
 from kvferry.workers.vllm.metadata import SidecarStatus
 from kvferry.workers.vllm.resume.messages import ModelOrder
-from kvferry.workers.vllm.roles.messages import RankHandshake
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job

@@ -32,7 +32,7 @@ needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="promto
 
 def list_series():
     """Return the labels of each series. The connector's are read from its source, because importing it needs vLLM."""
-    statements = ast.parse((ROOT / "workers/vllm/metrics/stats.py").read_text()).body
+    statements = ast.parse((ROOT / "workers/vllm/roles/stats.py").read_text()).body
     [counters] = [each.value for each in statements if isinstance(each, ast.Assign) and each.targets[0].id == "_COUNTERS"]
     series = {"up": set()} | {f"vllm:kvferry_{name}_total": set() for name in ast.literal_eval(counters)}
     series["vllm:kvferry_first_tokens_total"] = {"outcome"}

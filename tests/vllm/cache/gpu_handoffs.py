@@ -11,12 +11,12 @@ from kvferry.node import HandoffFormat
 from kvferry.router.fleet.instances import VLLM, KvFormat
 from kvferry.types import DevicePath, Verify
 from kvferry.workers.device.base import HostDevice
-from kvferry.workers.vllm.cache.groups import order_blocks
 from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.groups import order_blocks
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
-from kvferry.workers.vllm.handoff.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.handoff.resharding import ReshardingAgent
+from kvferry.workers.vllm.messages.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.settings import Settings

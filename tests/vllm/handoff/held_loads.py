@@ -23,8 +23,8 @@ from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from kvferry.workers.vllm.connector import KvferryConnector, RankHandshake
-from kvferry.workers.vllm.handoff.params import Source, build_response_params
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, WeightReport
+from kvferry.workers.vllm.messages.params import Source, build_response_params
 from kvferry.workers.vllm.metadata import LoadHold, SidecarStatus
 from kvferry.workers.vllm.worker_side import RankReport
 from tests.vllm.cache.gpu_caches import CONNECTOR, configure, plan_cache

@@ -16,8 +16,8 @@ from kvferry.errors import ConfigError, InvalidRequestError, LayoutMismatchError
 from kvferry.layout import Axis, DType
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.cache.format import View, layout_of
-from kvferry.workers.vllm.handoff.params import Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.identity.checkpoints import model_directory
+from kvferry.workers.vllm.messages.params import Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.settings import settings_of
 
 R = RequestId("r")

@@ -10,11 +10,11 @@ from kvferry.workers import vllm_plugin
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat import runtime, server
 from kvferry.workers.vllm.features import ADAPTER
-from kvferry.workers.vllm.identity import fixed
 from kvferry.workers.vllm.resume.generation import Sample
 from kvferry.workers.vllm.resume.messages import ModelReport, encode, take_report
 from kvferry.workers.vllm.resume.server import ServerAdapter
 from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.startup import fixed_weights as fixed
 from tests.fakes.vllm_config import engine_config
 from tests.support.engine_names.uses import find_undeclared
 from tests.workers.vllm.engine_uses import list_owners, read_sources

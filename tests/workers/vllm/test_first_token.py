@@ -2,7 +2,7 @@
 
 import msgspec
 
-from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Sampled, decode, encode
+from kvferry.workers.vllm.messages.first_token import NO_TOKEN, Sampled, decode, encode
 
 SOURCE = [3, 9, 4, 5]
 TARGET = [20, 11, 12, 7]

@@ -11,7 +11,7 @@ from kvferry.errors import InvalidRequestError, LayoutMismatchError
 from kvferry.layout import DType, Layout
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.workers.handoff.routes import Routes, plan_routes
-from kvferry.workers.vllm.handoff.params import Source, build_response_params, source_of
+from kvferry.workers.vllm.messages.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.topology import read_topology
 

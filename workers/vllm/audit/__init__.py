@@ -2,6 +2,6 @@
 
 Start with ``scheduler``, which follows the requests that a router has marked for an audit. ``spans`` chooses the *spans*, the
 ranges of tokens to read in each KV cache group. A *task* asks all ranks to read some spans. ``tasks`` keeps vLLM from reusing
-their blocks meanwhile, and ``messages`` defines tasks and their results. ``rank`` runs the tasks, and ``layers`` reads the pages.
+their blocks meanwhile. ``rank`` runs the tasks, and ``layers`` reads the pages.
 ``hooks`` connects both sides to the connector.
 """

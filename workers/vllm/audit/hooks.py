@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.audit.rank import RankSketcher
 from kvferry.workers.vllm.audit.scheduler import AuditScheduler
 from kvferry.workers.vllm.compat.caches import read_cache_groups
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Step
-from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-from kvferry.workers.vllm.roles.worker import WorkerContext
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks, WorkerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
+from kvferry.workers.vllm.messages.audit import RankSketch
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide
 
 

@@ -21,7 +21,6 @@ from kvferry.workers.audit.jobs import Pages
 from kvferry.workers.audit.projection import choose_blocks
 from kvferry.workers.device.small_copies import upload
 from kvferry.workers.handoff.packing import Part, find_held_shards
-from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.audit.spans import is_stored
 from kvferry.workers.vllm.cache.format import LayerCache
 from kvferry.workers.vllm.cache.rank import read_layers, read_shards
@@ -29,6 +28,7 @@ from kvferry.workers.vllm.compat import audit as compat
 from kvferry.workers.vllm.compat.caches import CacheGroup, is_latent, read_cache_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.fingerprint import has_plain_pages
+from kvferry.workers.vllm.messages.audit import Purpose, Span
 from kvferry.workers.vllm.topology import Sharding, Topology
 from kvferry.workers.withdrawal.pages import flag_non_finite
 

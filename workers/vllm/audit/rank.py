@@ -14,10 +14,10 @@ from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
 from kvferry.workers.audit.orders import read_key
 from kvferry.workers.features import report_off
 from kvferry.workers.vllm.audit.layers import Layer, SpanPages, describe_layers
-from kvferry.workers.vllm.audit.messages import Purpose, RankSketch, SketchTask, Span
 from kvferry.workers.vllm.compat.caches import is_rearranged, read_cache_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.identity.rank import RankWeights
+from kvferry.workers.vllm.messages.audit import Purpose, RankSketch, SketchTask, Span
 from kvferry.workers.vllm.topology import Topology
 
 

@@ -19,10 +19,8 @@ from kvferry.workers.audit.keeper import NOT_KEPT, Keeper
 from kvferry.workers.audit.orders import read_key, read_order
 from kvferry.workers.audit.projection import derive_seed
 from kvferry.workers.audit.replies import Reply, take_records
-from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask, Span
 from kvferry.workers.vllm.audit.spans import RequestBlocks, count_unit_tokens
 from kvferry.workers.vllm.audit.tasks import Results, Tasks
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import audit as compat
 from kvferry.workers.vllm.compat.requests import (
     copy_tokens,
@@ -33,7 +31,9 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.runtime import watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step, VllmConfig
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.weights import EngineWeights
+from kvferry.workers.vllm.messages.audit import RankSketch, SketchTask, Span
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 
 _OTHER_CONNECTOR = "another connector"

@@ -8,8 +8,8 @@ from itertools import groupby
 from math import gcd, lcm
 
 from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
-from kvferry.workers.vllm.audit.messages import Purpose, Span
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.messages.audit import Purpose, Span
 
 # A hybrid model's sliding windows and recurrent states must be audited wherever the KV store may save them. The store uses a
 # prompt's last two block boundaries or, with a draft model, the second and third from last. So an audit hashes them at the last

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 
 from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
-from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask, Span
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock
 from kvferry.workers.vllm.identity.weights import WeightIdentity
-from kvferry.workers.vllm.store.messages import Adapter
+from kvferry.workers.vllm.messages.audit import RankSketch, SketchTask, Span
+from kvferry.workers.vllm.messages.store import Adapter
 
 
 @dataclass(slots=True, eq=False)

@@ -2,6 +2,5 @@
 
 Start with ``rank``, which reads vLLM's KV cache specs. ``memory`` addresses the tensors, and ``format`` derives a layout from the
 specs and tensors. With the setting ``reshard``, ``rank`` instead chooses a layout that is the same for all parallel sizes.
-``groups`` says which of a prompt's blocks each KV cache group must transfer. A *ring* is a group in which each request has one
-block, used as a circular buffer.
+A *ring* is a KV cache group in which each request has one block, used as a circular buffer.
 """

@@ -26,8 +26,8 @@ from kvferry.workers.vllm.cache.format import (
     describe_scales,
     merge_stages,
 )
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.cache.pieces import Layer, Model, split_state
 from kvferry.workers.vllm.compat.caches import (
     CacheGroup,
     StateSlice,
@@ -42,8 +42,8 @@ from kvferry.workers.vllm.compat.caches import (
 )
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
-from kvferry.workers.vllm.packing.pieces import Layer, Model, split_state
 from kvferry.workers.vllm.topology import Sharding, Topology
 
 if TYPE_CHECKING:

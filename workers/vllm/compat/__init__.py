@@ -2,7 +2,7 @@
 
 Most modules serve the feature of the same name. Start with these:
 
-- ``check`` looks up at start-up what the core uses. The names are declared in ``../features``.
+- ``check`` looks up at start-up what the core uses. ``needs`` declares that, with the prefixes in ``names``.
 - ``api`` imports the connector API. The other modules can be imported without vLLM.
 - ``caches`` reads KV cache groups, which are spec classes up to 0.34 and manager configurations from 0.35 on. It also chooses
   between a block-major and a layer-major cache.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.waiting import shield
@@ -19,15 +19,8 @@ from kvferry.workers.feed.route import add_feed_route, pull_updates
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool
 
-if TYPE_CHECKING:
-    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-
 # The name of the method that kvferry adds to vLLM's engine core, which the API server calls to get prefix cache changes.
 _FEED_METHOD = "kvferry_request_cache_update"
-
-
-def start_feed(context: SchedulerContext) -> None:
-    follow_pool(context.block_pool, context.setup.groups.windows)
 
 
 def follow_pool(pool: BlockPool, windows: Sequence[int | None]) -> None:

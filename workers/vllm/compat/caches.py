@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kvferry.errors import ConfigError
-from kvferry.workers.vllm.cache.groups import Group
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
+from kvferry.workers.vllm.groups import Group
 
 # Each block allocation policy maps to the names of vLLM's spec classes and manager classes that follow it.
 _POLICIES = {

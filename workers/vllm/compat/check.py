@@ -1,14 +1,14 @@
-"""Checks at start-up that the installed vLLM has what the core uses, which :mod:`kvferry.workers.vllm.features.core` lists."""
+"""Checks at start-up that the installed vLLM has what the core uses, which :mod:`kvferry.workers.vllm.compat.needs` lists."""
 
 from __future__ import annotations
 
 from kvferry.workers.engine_check import Need, find_missing
 from kvferry.workers.features.feature_set import check_core
+from kvferry.workers.vllm.compat.names import Place
+from kvferry.workers.vllm.compat.needs import CAP_EXTERNAL_HIT, CORE
 from kvferry.workers.vllm.compat.types import VllmConfig
-from kvferry.workers.vllm.features import ADAPTER, Place
-from kvferry.workers.vllm.features.core import CAP_EXTERNAL_HIT
 
-TESTED = ADAPTER.tested
+TESTED = CORE.tested
 
 
 def check_api() -> None:
@@ -16,11 +16,11 @@ def check_api() -> None:
 
     Raises ConfigError, naming what is missing, if it lacks part of the connector API.
     """
-    check_core(ADAPTER, Place.CONNECTOR, checks_version=True)
+    check_core(CORE, Place.CONNECTOR, checks_version=True)
 
 
 def check_scheduler() -> None:
-    check_core(ADAPTER, Place.SCHEDULER)
+    check_core(CORE, Place.SCHEDULER)
 
 
 def check_cascade_attention(engine: VllmConfig) -> None:
@@ -28,29 +28,29 @@ def check_cascade_attention(engine: VllmConfig) -> None:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
 
     if hasattr(KVCacheManager, "get_num_common_prefix_blocks") or not getattr(engine, "use_v2_model_runner", True):
-        check_core(ADAPTER, Place.CASCADE)
+        check_core(CORE, Place.CASCADE)
 
 
 def check_layers(engine: VllmConfig) -> None:
     """Check the names that only some kinds of layers have."""
     layers = engine.compilation_config.static_forward_context.values()
     if any(type(layer).__module__.endswith("mamba_mixer2") for layer in layers):
-        check_core(ADAPTER, Place.MAMBA)
+        check_core(CORE, Place.MAMBA)
     if engine.device_config.device_type == "cpu":
-        check_core(ADAPTER, Place.CPU_ATTENTION)
+        check_core(CORE, Place.CPU_ATTENTION)
 
 
 def check_remapping() -> None:
-    check_core(ADAPTER, Place.REMAPPING)
+    check_core(CORE, Place.REMAPPING)
 
 
 def check_checksums() -> None:
-    check_core(ADAPTER, Place.CHECKSUMS)
+    check_core(CORE, Place.CHECKSUMS)
 
 
 def check_worker(worker: object = None) -> None:  # noqa: ARG001
     """Check a rank. The core needs nothing of vLLM's ``worker`` itself."""
-    check_core(ADAPTER, Place.WORKER)
+    check_core(CORE, Place.WORKER)
 
 
 def is_gpu_worker(worker: object) -> bool:

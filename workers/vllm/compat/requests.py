@@ -8,7 +8,7 @@ from array import array
 from kvferry.common.prefixes.prompt_keys import pack_tokens
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
-from kvferry.workers.vllm.store.messages import Adapter
+from kvferry.workers.vllm.messages.store import Adapter
 
 
 def has_succeeded(request: Request) -> bool:

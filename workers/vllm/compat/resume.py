@@ -8,34 +8,11 @@ from collections.abc import Callable, Sequence
 from traceback import walk_stack
 from typing import Any
 
-from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import MIN_LOGPROB, REFUSAL_KEY, Logprobs, Output
-from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.vllm.compat.requests import rehash_blocks
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
-from kvferry.workers.vllm.features import ADAPTER, Place
 
 MESSAGES_LOGGERS = ("vllm.entrypoints.anthropic.serving", "vllm.entrypoints.anthropic.api_router")
-
-
-def can_restore_outputs(engine: VllmConfig) -> bool:
-    return _find_obstacle(engine, Place.SCHEDULER) is None
-
-
-def find_server_obstacle(engine: VllmConfig) -> str | None:
-    """Return why this vLLM cannot resume streams, or None if it can."""
-    return _find_obstacle(engine, Place.API_SERVER)
-
-
-def list_connectors(engine: VllmConfig) -> list[type]:
-    """Return the class of the engine's connector, or those of a MultiConnector's children."""
-    from vllm.config import KVTransferConfig
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-
-    transfer = engine.kv_transfer_config
-    children = transfer.kv_connector_extra_config.get("connectors") if transfer.kv_connector == "MultiConnector" else None
-    configs = [KVTransferConfig(**child) for child in children] if children else [transfer]
-    return [KVConnectorFactory.get_connector_class(config) for config in configs]
 
 
 # --- the scheduler --------------------------------------------------------------------------------------------------------
@@ -242,11 +219,6 @@ def _build_logprobs(position: Logprobs) -> dict[int, Any] | None:
     from vllm.logprobs import Logprob
 
     return None if position is None else {token: Logprob(*rest) for token, *rest in position}
-
-
-def _find_obstacle(engine: VllmConfig, place: Place) -> str | None:
-    off = FeatureSet(ADAPTER).find_obstacle(OptionalFeature.FAILOVER, place)
-    return off.reason if off else find_setting_obstacle(engine)
 
 
 def find_setting_obstacle(engine: VllmConfig) -> str | None:

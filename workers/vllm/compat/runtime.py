@@ -15,7 +15,6 @@ from collections.abc import Callable
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
-from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat.siblings import find_handoff_child
@@ -83,22 +82,6 @@ def require_on_stack(class_name: str) -> Any:
     """Return the result of :func:`find_on_stack`. If there is none, raise the error that turns the starting feature off."""
     if (caller := find_on_stack(class_name)) is None:
         raise FeatureUnavailableError(f"the connector was not created by vLLM's {class_name}")
-    return caller
-
-
-def find_caller(kind: type | str) -> Any:
-    """Return the innermost ``self`` on the call stack that is of the class ``kind``, given as a type or a name.
-
-    Raises ConfigError if there is none.
-
-    vLLM gives a connector no reference to its worker or model, but the worker is what calls the connector.
-    """
-    if (caller := find_on_stack(name := kind if isinstance(kind, str) else kind.__name__)) is None:
-        raise ConfigError(
-            "the connector cannot follow this engine's weights",
-            why=f"it was not initialized by a {name}",
-            hint="Derive --worker-cls from one of vLLM's worker classes.",
-        )
     return caller
 
 

@@ -1,13 +1,13 @@
 """Declares all that the vLLM adapter uses and patches. It can be imported without vLLM.
 
-``core`` lists the names without which the engine refuses to start. The features are in ``weights``, ``failover``, ``handoffs``,
-``caches``, ``pauses`` and ``server``, and each points to the code that starts it. ``names`` has the places and the prefixes that
-they share. ``hooks`` declares the events that a feature can receive.
+The features are in ``weights``, ``failover``, ``handoffs``, ``caches``, ``pauses`` and ``server``, and each points to the code
+that starts it. They add to the core, whose names are in ``compat.needs``.
 """
 
-from kvferry.workers.features.declarations import EngineAdapter
-from kvferry.workers.vllm.features import caches, core, failover, handoffs, pauses, server, weights
-from kvferry.workers.vllm.features.names import Place as Place
+from dataclasses import replace
+
+from kvferry.workers.vllm.compat.needs import CORE
+from kvferry.workers.vllm.features import caches, failover, handoffs, pauses, server, weights
 
 # A later feature wraps an earlier one, where both patch a method or add middleware.
 _FEATURES = (
@@ -42,6 +42,4 @@ _FEATURES = (
     handoffs.IDLE_WAITS,
 )
 
-ADAPTER = EngineAdapter(
-    engine="vLLM", package="vllm", tested=("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"), core=core.PARTS, features=_FEATURES
-)
+ADAPTER = replace(CORE, features=_FEATURES)

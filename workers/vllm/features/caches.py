@@ -5,23 +5,21 @@ from typing import TYPE_CHECKING
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm import nans, withdrawal
     from kvferry.workers.vllm.audit import hooks as audit_hooks
-    from kvferry.workers.vllm.cache import hooks as cache_hooks
-    from kvferry.workers.vllm.compat import cache_feed
-    from kvferry.workers.vllm.handoff import hooks as handoff_hooks
-    from kvferry.workers.vllm.server import hooks as server_hooks
+    from kvferry.workers.vllm.startup import cache as cache_hooks
+    from kvferry.workers.vllm.startup import handoffs as handoff_hooks
+    from kvferry.workers.vllm.startup import server as server_hooks
 else:
     audit_hooks = LateModule("kvferry.workers.vllm.audit.hooks")
-    cache_hooks = LateModule("kvferry.workers.vllm.cache.hooks")
-    cache_feed = LateModule("kvferry.workers.vllm.compat.cache_feed")
-    handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
-    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    cache_hooks = LateModule("kvferry.workers.vllm.startup.cache")
+    handoff_hooks = LateModule("kvferry.workers.vllm.startup.handoffs")
+    server_hooks = LateModule("kvferry.workers.vllm.startup.server")
     nans = LateModule("kvferry.workers.vllm.nans")
     withdrawal = LateModule("kvferry.workers.vllm.withdrawal")
 
@@ -98,7 +96,7 @@ CACHE_FEED = Feature(
                     is_optional=True,
                 ),
             ),
-            start=cache_feed.start_feed,
+            start=cache_hooks.start_feed,
         ),
         Part(Place.API_SERVER, CORE_CALLS, start=server_hooks.start_cache_feed),
     ),

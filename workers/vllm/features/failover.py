@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS, declare_flags
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm.compat import shutdown
     from kvferry.workers.vllm.resume import core as resume_core
-    from kvferry.workers.vllm.server import hooks as server_hooks
+    from kvferry.workers.vllm.startup import server as server_hooks
 else:
     shutdown = LateModule("kvferry.workers.vllm.compat.shutdown")
     resume_core = LateModule("kvferry.workers.vllm.resume.core")
-    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    server_hooks = LateModule("kvferry.workers.vllm.startup.server")
 
 _OUTPUT_HOOK = "requests that start with earlier output"
 _DRAIN_HOOK = "a hook that runs before vLLM stops"

@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.features.failover import ADDING_OUTPUT, SAMPLER_SETTINGS
-from kvferry.workers.vllm.features.names import Place
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm.first_token import rank as first_token_rank
     from kvferry.workers.vllm.first_token import scheduler as first_token_scheduler
-    from kvferry.workers.vllm.handoff import hooks as handoff_hooks
+    from kvferry.workers.vllm.startup import handoffs as handoff_hooks
 else:
     first_token_rank = LateModule("kvferry.workers.vllm.first_token.rank")
     first_token_scheduler = LateModule("kvferry.workers.vllm.first_token.scheduler")
-    handoff_hooks = LateModule("kvferry.workers.vllm.handoff.hooks")
+    handoff_hooks = LateModule("kvferry.workers.vllm.startup.handoffs")
 
 _HANDOFF_HOOK = "a hand-off that includes the sampled token"
 _WAKE_HOOK = "a way for a connector to wake an idle engine"

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 
 if TYPE_CHECKING:
     from kvferry.workers.vllm import pausing

@@ -5,17 +5,17 @@ from typing import TYPE_CHECKING
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.compat import weight_status
     from kvferry.workers.vllm.metrics import reporting
-    from kvferry.workers.vllm.server import hooks as server_hooks
+    from kvferry.workers.vllm.startup import server as server_hooks
+    from kvferry.workers.vllm.startup import weight_status
 else:
-    weight_status = LateModule("kvferry.workers.vllm.compat.weight_status")
+    weight_status = LateModule("kvferry.workers.vllm.startup.weight_status")
     reporting = LateModule("kvferry.workers.vllm.metrics.reporting")
-    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    server_hooks = LateModule("kvferry.workers.vllm.startup.server")
 
 _REQUIRES = (OptionalFeature.API_SERVER,)
 _GENERATE = f"{names.ASYNC_LLM}generate(prompt, sampling_params)"

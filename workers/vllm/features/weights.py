@@ -5,17 +5,18 @@ from typing import TYPE_CHECKING
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import Feature, LateModule, Part, Patch, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.features.server import CORE_CALLS
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.identity import fixed, updates
-    from kvferry.workers.vllm.server import hooks as server_hooks
+    from kvferry.workers.vllm.startup import fixed_weights as fixed
+    from kvferry.workers.vllm.startup import server as server_hooks
+    from kvferry.workers.vllm.startup import weight_updates as updates
 else:
-    fixed = LateModule("kvferry.workers.vllm.identity.fixed")
-    updates = LateModule("kvferry.workers.vllm.identity.updates")
-    server_hooks = LateModule("kvferry.workers.vllm.server.hooks")
+    fixed = LateModule("kvferry.workers.vllm.startup.fixed_weights")
+    updates = LateModule("kvferry.workers.vllm.startup.weight_updates")
+    server_hooks = LateModule("kvferry.workers.vllm.startup.server")
 
 _UPDATE_HOOK = "connector hooks before and after a change of weights"
 _NAMING_HOOK = "a digest of the loaded weights and adapters"

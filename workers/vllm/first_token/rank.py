@@ -12,14 +12,14 @@ from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.vllm.compat import first_token as compat
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import VllmConfig
-from kvferry.workers.vllm.features import Place
-from kvferry.workers.vllm.features.hooks import WorkerHooks
-from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Sampled, TokenOutcome, decode, encode
 from kvferry.workers.vllm.handoff.loads import FinishedTransfers
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.worker import WorkerContext
+from kvferry.workers.vllm.hooks.contexts import WorkerContext
+from kvferry.workers.vllm.hooks.events import WorkerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
+from kvferry.workers.vllm.messages.first_token import NO_TOKEN, Sampled, TokenOutcome, decode, encode
 from kvferry.workers.vllm.topology import Topology
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide
 

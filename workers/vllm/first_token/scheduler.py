@@ -17,14 +17,14 @@ from kvferry.workers.features.declarations import FeatureUnavailableError
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
-from kvferry.workers.vllm.first_token.messages import Sampled, StepTokens, TokenOutcome
 from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
+from kvferry.workers.vllm.messages.first_token import Sampled, StepTokens, TokenOutcome
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load
 from kvferry.workers.vllm.resume.core import ResumedRequests
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
 from kvferry.workers.vllm.worker_side import RankReport
 
 

@@ -10,7 +10,7 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
-from kvferry.workers.vllm.first_token.messages import TokenOutcome
+from kvferry.workers.vllm.messages.first_token import TokenOutcome
 
 # The fields of ``SamplingParams`` that may differ between the prefill and decode instances, because they cannot change a first
 # token that is handed off. All other fields must match, including those that a later vLLM adds.

@@ -10,11 +10,8 @@ In each rank, ``agent`` connects vLLM to the hand-off engine in :mod:`kvferry.wo
 
 In the scheduler:
 
-- ``params`` reads and writes ``kv_transfer_params``.
 - ``prefills`` decides which prompts the ranks offer, and builds their responses.
 - ``chunks`` plans which blocks each prefill step makes readable, and takes the holds.
 - ``step_writes`` and ``overlap`` decide which sends and loads need not wait for the steps in flight.
 - ``idle`` slows the empty steps of an engine that only waits for KV.
-
-``hooks`` starts the features among these.
 """

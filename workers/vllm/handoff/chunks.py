@@ -22,9 +22,9 @@ from itertools import chain, count
 from typing import NamedTuple
 
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.requests import disable_cascade_attention
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.handoff.step_writes import Written
 from kvferry.workers.vllm.metadata import Chunk, LoadHold, Prefix, StepPlan, Writer
 

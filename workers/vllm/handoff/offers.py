@@ -22,10 +22,10 @@ from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.memory import Copies, Payload
 from kvferry.workers.handoff.sender import Outgoing, new_key
+from kvferry.workers.vllm.cache.pieces import BlockTable
 from kvferry.workers.vllm.handoff.checksums import ChecksumOffer
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Chunk, Prefix, Prompt, StepPlan, Writer
-from kvferry.workers.vllm.packing.pieces import BlockTable
 
 log = logging.getLogger(__name__)
 

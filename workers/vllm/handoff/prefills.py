@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 from kvferry.common.protocol.trails import DISCARDS_OUTPUT
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.checksums import get_checksums, skip_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
@@ -23,7 +22,8 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.speculation import force_token
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
-from kvferry.workers.vllm.handoff.params import Source, build_response_params, get_transfer_id
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.messages.params import Source, build_response_params, get_transfer_id
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.records import Prefill, Record, RecordTable
 from kvferry.workers.vllm.topology import Topology

@@ -6,7 +6,7 @@ Three things must match before KV is reused:
 - the weights loaded right now, which each rank identifies (``rank``) and the scheduler combines (``weights``);
 - the request's inputs: tokens, media, embeddings and its LoRA adapter (``inputs``).
 
-``updates`` starts the ``watcher``, which follows changes of the weights. Without it, ``fixed`` requires that there can be none.
+The ``watcher`` follows changes of the weights. Without it, ``startup.fixed_weights`` requires that there can be none.
 
 Read ``weights`` first. The weights and the inputs travel in the hand-off digest (:mod:`kvferry.common.protocol.digest`).
 """

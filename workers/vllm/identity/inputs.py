@@ -15,7 +15,7 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.workers import hub
 from kvferry.workers.vllm.compat.runtime import watch_adapter_loads
 from kvferry.workers.vllm.identity.processor import ProcessorIdentity
-from kvferry.workers.vllm.store.messages import Adapter
+from kvferry.workers.vllm.messages.store import Adapter
 
 # These server settings are hashed with a request's media, because they change how a file becomes the model's input.
 _SETTINGS = ("media_io_kwargs", "mm_processor_kwargs", "mm_encoder_attn_dtype", "video_pruning_rate", "video_pruning_method")

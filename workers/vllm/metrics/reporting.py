@@ -24,8 +24,8 @@ from kvferry.workers.vllm.compat.types import Request, VllmConfig
 from kvferry.workers.vllm.metrics.step_work import StepRecorder
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-    from kvferry.workers.vllm.server.middleware import ServerContext
+    from kvferry.workers.vllm.hooks.contexts import SchedulerContext
+    from kvferry.workers.vllm.server.context import ServerContext
 
 _METHOD = "kvferry_get_steps"
 _REQUEST_HEADER = (REPORT_HEADER.encode(), b"1")

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from kvferry.common.protocol.steps import StepMeter, StepTotals
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.types import Request, Step
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
-from kvferry.workers.vllm.metrics.prompt_meter import StepTime
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
+from kvferry.workers.vllm.prompt_meter import StepTime
 
 _MAX_STEPS_IN_FLIGHT = 64
 # vLLM tells a connector nothing about accepted draft tokens, so each step follows the output of this many requests.

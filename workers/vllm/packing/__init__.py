@@ -6,7 +6,7 @@ group, and with states or draft layers that are sharded unlike the rest. The dec
 *pieces*, that it needs from each prefill rank, and both *pack* those into their staging slots in the same order. To the sidecars
 this is an ordinary hand-off of slots.
 
-- ``pieces`` decides which prefill rank sends what, and finds the rows of a piece in a rank's cache. Read it first.
+- ``cache.pieces`` decides which prefill rank sends what, and finds the rows of a piece in a rank's cache. Read it first.
 - ``packer`` places them in slots with :mod:`kvferry.workers.handoff.packing`, and builds device copies and *credits*. A credit is
   a batch of receive slots, with the requests that make prefill ranks fill them.
 """

@@ -24,9 +24,9 @@ from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.packing import Cells, Move, Packed, Placement, SizedPiece
 from kvferry.workers.vllm.cache.memory import CacheMemory
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.cache.pieces import BlockTable, Model, find_rows, list_readers, plan_pieces
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Load
-from kvferry.workers.vllm.packing.pieces import BlockTable, Model, find_rows, list_readers, plan_pieces
 from kvferry.workers.vllm.topology import Sharding
 
 _MIXED_PARALLELISM = "one instance has pipeline parallelism and the other has context parallelism"

@@ -14,7 +14,9 @@ from kvferry.workers.features.declarations import FeatureUnavailableError, not_a
 from kvferry.workers.vllm.compat import resume, scheduling
 from kvferry.workers.vllm.compat.runtime import require_on_stack
 from kvferry.workers.vllm.compat.types import Request, Step, VllmConfig
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.resume.admission import MoveAdmission
@@ -22,8 +24,6 @@ from kvferry.workers.vllm.resume.handoffs import MoveHandoffs
 from kvferry.workers.vllm.resume.messages import ModelReport, encode
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 from kvferry.workers.vllm.resume.scheduler import OutputRestorer
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
 from kvferry.workers.vllm.worker_side import RankReport
 
 

@@ -1,5 +1,5 @@
-"""The connector's core in each of the two roles in which vLLM creates it.
+"""The connector's core in each kind of vLLM's processes.
 
-``scheduler`` and ``worker`` run the core's work for each of vLLM's hooks, and pass the event on to the features. Both begin with
-the ``setup`` that follows from the configuration, and exchange ``messages``.
+``scheduler`` and ``worker`` run the core's work for each of vLLM's hooks, and pass the event on to the features. ``stats``
+exports their counters. ``api_server`` starts the features of an API server.
 """

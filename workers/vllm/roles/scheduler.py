@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from kvferry.common import tracing
@@ -22,17 +21,19 @@ from kvferry.workers.vllm.compat.check import (
     check_scheduler,
     loses_routed_experts,
 )
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.postponing import PostponedRequests
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, Request, Step
-from kvferry.workers.vllm.features import ADAPTER, Place
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
+from kvferry.workers.vllm.features import ADAPTER
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
 from kvferry.workers.vllm.handoff.step_writes import StepWrites
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
+from kvferry.workers.vllm.hooks.setup import Setup
+from kvferry.workers.vllm.hooks.steps import RankHandshake, StepMetadata
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus
-from kvferry.workers.vllm.metrics.stats import Stats, lost, unidentified
-from kvferry.workers.vllm.roles.messages import RankHandshake, StepMetadata
-from kvferry.workers.vllm.roles.setup import Setup
+from kvferry.workers.vllm.roles.stats import Stats, lost, unidentified
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.store.vllm_events import to_kv_event
 from kvferry.workers.vllm.worker_side import RankReport
@@ -40,16 +41,6 @@ from kvferry.workers.vllm.worker_side import RankReport
 log = logging.getLogger(__name__)
 
 _NO_REPORT = RankReport()
-
-
-@dataclass(frozen=True, slots=True)
-class SchedulerContext:
-    """What a feature gets when it starts in the scheduler, whose constructor is then on the stack."""
-
-    setup: Setup
-    side: SchedulerSide
-    block_pool: BlockPool
-    features: FeatureSet
 
 
 class _Hooks:

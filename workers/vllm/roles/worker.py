@@ -4,49 +4,33 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common import tracing
 from kvferry.workers.device.base import Device
-from kvferry.workers.device.page_tables import PageTableBudget
 from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.check import check_layers, check_worker
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.runtime import find_on_stack, get_process_groups
 from kvferry.workers.vllm.compat.zeroing import follow_cache
-from kvferry.workers.vllm.features import ADAPTER, Place
-from kvferry.workers.vllm.features.hooks import WorkerHooks
-from kvferry.workers.vllm.identity.rank import RankWeights
+from kvferry.workers.vllm.features import ADAPTER
+from kvferry.workers.vllm.hooks.contexts import WorkerContext
+from kvferry.workers.vllm.hooks.events import WorkerHooks
+from kvferry.workers.vllm.hooks.setup import Setup
+from kvferry.workers.vllm.hooks.steps import RankHandshake, StepMetadata
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
-from kvferry.workers.vllm.metrics.stats import Stats, stats_of
-from kvferry.workers.vllm.roles.messages import RankHandshake, StepMetadata
-from kvferry.workers.vllm.roles.setup import Setup
+from kvferry.workers.vllm.roles.stats import Stats, stats_of
 from kvferry.workers.vllm.sidecar.managed import find_role, start_sidecar
-from kvferry.workers.vllm.topology import Topology
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache
 
 if TYPE_CHECKING:
     import torch
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class WorkerContext:
-    """What a feature gets when it starts in a rank, whose worker is then on the stack.
-
-    A feature may set ``weights`` and ``page_tables``. The core otherwise assumes fixed weights and the minimum budget.
-    """
-
-    setup: Setup
-    topology: Topology
-    kv_caches: dict[str, torch.Tensor]
-    features: FeatureSet
-    weights: RankWeights | None = None
-    page_tables: PageTableBudget = field(default_factory=PageTableBudget)
 
 
 class _Hooks:

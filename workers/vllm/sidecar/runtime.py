@@ -29,7 +29,7 @@ from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import Memory
 from kvferry.workers.handoff.sender import new_key
 from kvferry.workers.session.tasks import Tasks
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.sidecar.endpoint import ConnectorEndpoint
 

@@ -9,6 +9,6 @@ The ranks on a host share one pool, as :mod:`kvferry.workers.session.sharing` de
 
 In the scheduler process, ``scheduler`` reads vLLM's requests, ``planner`` decides what to read and write, and ``index`` calls the
 pools. In each rank, ``worker`` has ``rank`` copy its part of the blocks. ``chains`` derives the blocks' keys, ``tails`` chooses
-which tails to store, and ``blocks`` keeps vLLM from reusing blocks. ``messages`` has what these modules exchange. ``events`` and
-``vllm_events`` report stored blocks as KV events.
+which tails to store, and ``blocks`` keeps vLLM from reusing blocks.
+``vllm_events`` reports stored blocks as KV events.
 """

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.workers.vllm.cache.groups import Groups
+from kvferry.workers.vllm.groups import Groups
 
 # Derived block keys are cached, so that a conversation's next turn need not derive them again. These constants set the size of a
 # cache entry and the number of entries, which take up to 20 MB in all.

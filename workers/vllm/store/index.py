@@ -33,9 +33,8 @@ from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owne
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.discarding import discard_blocks
 from kvferry.workers.session.tasks import Tasks
-from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.events import MAX_RETRACTED, RankBlockTracker, describe_block
-from kvferry.workers.vllm.store.messages import (
+from kvferry.workers.vllm.messages.block_events import MAX_RETRACTED, RankBlockTracker, describe_block
+from kvferry.workers.vllm.messages.store import (
     CHAIN,
     HIT_TAIL,
     Answer,
@@ -48,6 +47,7 @@ from kvferry.workers.vllm.store.messages import (
     StoreAccess,
     StoreReport,
 )
+from kvferry.workers.vllm.store.chains import Chains
 
 log = logging.getLogger(__name__)
 

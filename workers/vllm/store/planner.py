@@ -16,9 +16,7 @@ from typing import cast
 from kvferry.errors import InternalError
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.types import KVCacheBlock
-from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
-from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.messages import (
+from kvferry.workers.vllm.messages.store import (
     CHAIN,
     HIT_TAIL,
     Answer,
@@ -33,6 +31,8 @@ from kvferry.workers.vllm.store.messages import (
     Seal,
     StoreReport,
 )
+from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
+from kvferry.workers.vllm.store.chains import Chains
 
 Tables = Sequence[Sequence[int]]
 """A request's block IDs in each KV cache group."""

@@ -33,7 +33,7 @@ from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
-from kvferry.workers.vllm.store.messages import Copy, StoreAccess
+from kvferry.workers.vllm.messages.store import Copy, StoreAccess
 
 log = logging.getLogger(__name__)
 

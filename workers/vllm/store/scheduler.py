@@ -13,16 +13,16 @@ from itertools import count
 
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.hints import read_retention_seconds
 from kvferry.workers.vllm.compat.requests import can_store, copy_tokens, disable_cascade_attention, get_adapter
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
+from kvferry.workers.vllm.messages.block_events import Change, EventAggregator
+from kvferry.workers.vllm.messages.store import EMPTY_STORE_PLAN, Find, Inputs, Order, StoreAccess, StorePlan, StoreReport
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.events import Change, EventAggregator
 from kvferry.workers.vllm.store.index import Indexes
-from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Find, Inputs, Order, StoreAccess, StorePlan, StoreReport
 from kvferry.workers.vllm.store.planner import StorePlanner, Tables
 from kvferry.workers.vllm.store.rank import identify_socket
 from kvferry.workers.vllm.store.tails import Tails

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvferry.workers.vllm.compat import api
-from kvferry.workers.vllm.store.events import Change, EvictedBlock
+from kvferry.workers.vllm.messages.block_events import Change, EvictedBlock
 
 _MEDIUM = "CPU"
 

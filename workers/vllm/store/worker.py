@@ -12,9 +12,9 @@ from dataclasses import replace
 
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, Adapters
+from kvferry.workers.vllm.messages.store import Copy, StorePlan, StoreReport
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.index import Indexes
-from kvferry.workers.vllm.store.messages import Copy, StorePlan, StoreReport
 from kvferry.workers.vllm.store.rank import Fetched, RankStore
 
 # How long an empty step waits for a store copy or RPC instead of spinning. It is short, because it delays new requests.

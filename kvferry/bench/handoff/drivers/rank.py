@@ -22,7 +22,7 @@ from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology

@@ -33,7 +33,7 @@ from kvferry.transfer.exchange.records import RecordReader, seal_record
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import VERSION, StartTls, encode
 from kvferry.types import Role
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from tests.fakes.transfer_engine import TICKET
 from tests.kvstore.daemon.cluster import BLOCKS, call, cluster_in, hand_off, offer, wait_for_release

@@ -12,7 +12,7 @@ from kvferry.errors import ProtocolError
 from kvferry.transfer.exchange.messages import Offer, Request
 from kvferry.transfer.exchange.reading import locate
 from kvferry.types import RequestId
-from kvferry.workers.vllm.cache.groups import Groups, order_blocks
+from kvferry.workers.vllm.groups import Groups, order_blocks
 
 R = RequestId("r")
 NAME = RequestId("name")

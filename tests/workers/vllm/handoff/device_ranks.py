@@ -10,7 +10,7 @@ from kvferry.layout import Axis
 from kvferry.types import Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from tests.fakes.device import EmulatedDevice

@@ -22,7 +22,7 @@ from kvferry.transfer.exchange.messages import Action, Answer
 from kvferry.transfer.exchange.reading import make_ended_error, make_refusal
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.handoff.agent import TransferAgent
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from tests.kvstore.daemon.cluster import ORDER

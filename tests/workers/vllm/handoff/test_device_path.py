@@ -6,8 +6,8 @@ import pytest
 
 from kvferry.errors import ConfigError
 from kvferry.types import DevicePath
-from kvferry.workers.vllm.cache.groups import Group
 from kvferry.workers.vllm.compat.caches import CacheGroup
+from kvferry.workers.vllm.groups import Group
 from kvferry.workers.vllm.handoff.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.topology import Topology

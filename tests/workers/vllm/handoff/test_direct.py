@@ -12,7 +12,7 @@ import pytest
 from kvferry.config import PathPolicy
 from kvferry.types import DevicePath, Path
 from kvferry.workers.device.base import HostDevice
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.messages.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, LoadHold, Prefix, Prompt, StepPlan, Writer
 from tests.support.daemons import FINGERPRINT, LocalDaemon, directory_server
 from tests.workers.vllm.handoff.device_ranks import CACHE, DeviceRank

@@ -6,7 +6,7 @@ from kvferry.transfer.exchange.actions import Renew
 from kvferry.transfer.exchange.messages import Offer, Pages, PageState
 from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.sends import Tick
-from kvferry.workers.vllm.handoff.params import Renewals
+from kvferry.workers.vllm.messages.params import Renewals
 from tests.fakes.transfer_engine import TICKET
 
 

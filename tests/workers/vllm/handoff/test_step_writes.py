@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.runtime import watch_unmapping
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.handoff.chunks import StagingPlanner
 from kvferry.workers.vllm.handoff.step_writes import StepWrites
 from kvferry.workers.vllm.metadata import StepPlan

@@ -9,7 +9,7 @@ import pytest
 from kvferry.common.protocol.wanted_weights import CONTROL_PATH, Action, Control
 from kvferry.common.protocol.weight_status import WeightStatus
 from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
-from kvferry.workers.vllm.compat.weight_status import add_weight_status
+from kvferry.workers.vllm.startup.weight_status import add_weight_status
 
 LOAD = Control(Action.LOAD, version="v2", handle="published")
 
@@ -46,7 +46,7 @@ class Client:
 
 
 async def send(client, call, key):
-    with mock.patch("kvferry.workers.vllm.compat.weight_status.has_development_routes", return_value=False):
+    with mock.patch("kvferry.workers.vllm.startup.weight_status.has_development_routes", return_value=False):
         app = add_weight_status(None, client)
     body = msgspec.json.encode(call)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://engine") as http:

@@ -1,6 +1,6 @@
 """The vLLM connector's counts of prompt tokens and of prefill time."""
 
-from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
+from kvferry.workers.vllm.prompt_meter import PromptMeter
 
 
 def test_token_counts_by_kv_source_add_up_to_the_prompt_length():

@@ -9,9 +9,9 @@ import pytest
 from kvferry.common.protocol.engine_report import REPORT_HEADER, EngineReport, parse_engine_report
 from kvferry.common.protocol.steps import StepTotals
 from kvferry.workers.resume.asgi import respond
-from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 from kvferry.workers.vllm.metrics.reporting import ReportMiddleware
 from kvferry.workers.vllm.metrics.step_work import StepRecorder
+from kvferry.workers.vllm.prompt_meter import PromptMeter
 
 
 def make_step(new=(), drafts=(), **requests):

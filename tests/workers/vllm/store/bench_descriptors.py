@@ -30,7 +30,7 @@ from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy, choose_pool_layout, view_pages
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.memory import CacheMemory
-from kvferry.workers.vllm.store.messages import Copy
+from kvferry.workers.vllm.messages.store import Copy
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.device import swap_blocks_batch
 from tests.support.daemons import worker_info

@@ -10,8 +10,8 @@ from kvferry.layout import Axis, Kind
 from kvferry.proto.codec import api
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.groups import Groups
 from tests.fakes.device import EmulatedDevice
 from tests.fakes.vllm_store import StoreEngine, describe_rank
 from tests.kvstore.daemon.cluster import call

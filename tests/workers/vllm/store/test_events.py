@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.workers.vllm.store import events
-from kvferry.workers.vllm.store.events import (
+from kvferry.workers.vllm.messages import block_events as events
+from kvferry.workers.vllm.messages.block_events import (
     Change,
     EventAggregator,
     EvictedBlock,

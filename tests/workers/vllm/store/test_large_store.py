@@ -11,7 +11,7 @@ import pytest
 
 from kvferry.types import Role
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.store.events import EvictedBlock, StoredBlock
+from kvferry.workers.vllm.messages.block_events import EvictedBlock, StoredBlock
 from kvferry.workers.vllm.store.rank import RankStore
 from tests.fakes.device import EmulatedDevice
 from tests.kvstore.daemon.blocks import growing

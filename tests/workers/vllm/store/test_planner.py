@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import Fingerprint, block_keys
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.messages.store import CHAIN, Answer, Discard, Expect, Find, Inputs, Release, Seal, StoreReport
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
-from kvferry.workers.vllm.store.messages import CHAIN, Answer, Discard, Expect, Find, Inputs, Release, Seal, StoreReport
 from kvferry.workers.vllm.store.planner import StorePlanner
 from tests.fakes.vllm_store import BlockPool
 

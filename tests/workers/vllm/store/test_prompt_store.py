@@ -11,8 +11,8 @@ from kvferry.control import Empty
 from kvferry.keys import block_keys
 from kvferry.layout import Axis
 from kvferry.proto.codec import api
-from kvferry.workers.vllm.cache.groups import Group, Groups
-from kvferry.workers.vllm.store.events import EvictedBlock, list_stored_blocks
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.messages.block_events import EvictedBlock, list_stored_blocks
 from tests.fakes.vllm_store import make_request
 from tests.kvstore.daemon.cluster import call, cluster_in
 from tests.support.daemons import FINGERPRINT, Daemon, eventually

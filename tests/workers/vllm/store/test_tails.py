@@ -6,7 +6,7 @@ from kvferry.control import Empty, ListPrompts, PinPrompt
 from kvferry.keys import block_keys
 from kvferry.proto.codec import api
 from kvferry.types import Pin
-from kvferry.workers.vllm.cache.groups import Group, Groups
+from kvferry.workers.vllm.groups import Group, Groups
 from tests.kvstore.daemon.cluster import call, cluster_in
 from tests.support.daemons import FINGERPRINT, eventually
 from tests.workers.vllm.store.store_rig import SIZE, STORE_BYTES, Engine

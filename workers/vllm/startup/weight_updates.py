@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.vllm.compat.check import is_gpu_worker
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.runtime import (
     require_on_stack,
     reset_encoder_cache_after_reloads,
@@ -11,14 +12,12 @@ from kvferry.workers.vllm.compat.runtime import (
     watch_unmapping,
     watch_weight_rpcs,
 )
-from kvferry.workers.vllm.compat.weight_status import serve_weight_status
-from kvferry.workers.vllm.features import Place
-from kvferry.workers.vllm.features.hooks import WorkerHooks
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
+from kvferry.workers.vllm.hooks.events import WorkerHooks
 from kvferry.workers.vllm.identity.encoder_cache import StaleEmbeddings
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-from kvferry.workers.vllm.roles.worker import WorkerContext
+from kvferry.workers.vllm.startup.weight_status import serve_weight_status
 from kvferry.workers.vllm.worker_side import WorkerSide
 
 

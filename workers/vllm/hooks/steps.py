@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kvferry.workers.vllm.audit.messages import SketchTask
 from kvferry.workers.vllm.compat import api
-from kvferry.workers.vllm.first_token.messages import StepTokens
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
+from kvferry.workers.vllm.messages.audit import SketchTask
+from kvferry.workers.vllm.messages.first_token import StepTokens
 from kvferry.workers.vllm.metadata import SidecarStatus, StepPlan
 
 

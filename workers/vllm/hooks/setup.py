@@ -8,7 +8,6 @@ from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.features import report_off
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.rank import read_groups
 from kvferry.workers.vllm.compat.caches import read_cache_groups
 from kvferry.workers.vllm.compat.checksums import has_checksums
@@ -16,6 +15,7 @@ from kvferry.workers.vllm.compat.runtime import find_handoff_sibling, find_paren
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.constraints import find_store_obstacle, needs_staging, require_supported
+from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.handoff.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.settings import Settings, add_variables, settings_of
 from kvferry.workers.vllm.topology import Topology, read_topology

@@ -12,8 +12,7 @@ from kvferry.errors import ConfigError
 from kvferry.workers.vllm.compat.server import has_development_routes, is_run_by_server, names_kvferry
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-    from kvferry.workers.vllm.roles.worker import WorkerContext
+    from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
 
 
 def guard_launcher(_: None, reason: str) -> None:

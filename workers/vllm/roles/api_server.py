@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
@@ -12,31 +11,14 @@ from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.resume.middleware import ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
-from kvferry.workers.resume.servers import ServerGroup
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
-from kvferry.workers.vllm.features import ADAPTER, Place
-from kvferry.workers.vllm.features.hooks import ServerHooks
+from kvferry.workers.vllm.features import ADAPTER
+from kvferry.workers.vllm.hooks.events import ServerHooks
 from kvferry.workers.vllm.resume.server import ServerAdapter
+from kvferry.workers.vllm.server.context import ServerContext
 from kvferry.workers.vllm.server.relaying import Relay
-
-
-@dataclass(slots=True)
-class ServerContext:
-    """What a feature gets when it starts in an API server.
-
-    Attributes:
-        app: The ASGI application so far, which a feature may wrap.
-        outer_app: vLLM's FastAPI application.
-        engine_client: The ``AsyncLLM``.
-    """
-
-    app: App
-    outer_app: Any
-    engine_client: Any
-    adapter: ServerAdapter
-    servers: ServerGroup
-    num_servers: int
 
 
 class ServerMiddleware:

@@ -16,7 +16,7 @@ from kvferry.common.protocol.trails import UNKNOWN_VERSION, VERSIONS_FIELD, VERS
 from kvferry.common.protocol.weight_status import parse_weight_status
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header
 from kvferry.workers.vllm.compat.types import Request, Step
-from kvferry.workers.vllm.features.hooks import SchedulerHooks
+from kvferry.workers.vllm.hooks.events import SchedulerHooks
 
 _ASKED = b"asked"  # No client can put bytes into a request's extra_args.
 _EVENT_START = b"data: {"

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from kvferry.workers.resume.departure import Departure
     from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step
     from kvferry.workers.vllm.handoff.loads import FinishedTransfers
-    from kvferry.workers.vllm.metrics.prompt_meter import StepTime
-    from kvferry.workers.vllm.roles.messages import StepMetadata
+    from kvferry.workers.vllm.hooks.steps import StepMetadata
+    from kvferry.workers.vllm.prompt_meter import StepTime
     from kvferry.workers.vllm.worker_side import RankReport, WorkerSide
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from kvferry.workers.vllm.store.messages import Adapter
+from kvferry.workers.vllm.messages.store import Adapter
 
 
 class Purpose(Enum):

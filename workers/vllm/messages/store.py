@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.store.events import Change
+from kvferry.workers.vllm.messages.block_events import Change
 
 CHAIN = 0
 HIT_TAIL = 1

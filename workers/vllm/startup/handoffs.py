@@ -8,17 +8,16 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.vllm.compat.check import is_gpu_worker
 from kvferry.workers.vllm.compat.device_memory import read_page_table_budget
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm.compat.polling import IdleAffinity, StepReaders, is_worker_process, pause_between_steps
 from kvferry.workers.vllm.compat.runtime import require_on_stack, reserve_for_loads, watch_fenced_steps
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step
-from kvferry.workers.vllm.features import Place
-from kvferry.workers.vllm.features.hooks import SchedulerHooks, WorkerHooks
 from kvferry.workers.vllm.handoff.idle import IdleSteps
 from kvferry.workers.vllm.handoff.overlap import OverlapPlanner
+from kvferry.workers.vllm.hooks.contexts import SchedulerContext, WorkerContext
+from kvferry.workers.vllm.hooks.events import SchedulerHooks, WorkerHooks
+from kvferry.workers.vllm.hooks.steps import StepMetadata
 from kvferry.workers.vllm.metadata import EMPTY_PLAN
-from kvferry.workers.vllm.roles.messages import StepMetadata
-from kvferry.workers.vllm.roles.scheduler import SchedulerContext
-from kvferry.workers.vllm.roles.worker import WorkerContext
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide
 
 

@@ -12,7 +12,7 @@ from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.features.journal import find_journal, open_journal
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
 from kvferry.workers.vllm.features import ADAPTER
-from kvferry.workers.vllm.first_token.messages import TokenOutcome
+from kvferry.workers.vllm.messages.first_token import TokenOutcome
 
 _FEATURE_PREFIX = "feature:"
 

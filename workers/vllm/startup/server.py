@@ -17,12 +17,12 @@ from kvferry.workers.vllm.compat.hit_counts import add_hit_counts
 from kvferry.workers.vllm.compat.liveness import add_liveness
 from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obstacle
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit
-from kvferry.workers.vllm.compat.weight_status import add_weight_status
-from kvferry.workers.vllm.features.hooks import ServerHooks
-from kvferry.workers.vllm.identity import response_names
-from kvferry.workers.vllm.server.middleware import ServerContext
+from kvferry.workers.vllm.hooks.events import ServerHooks
+from kvferry.workers.vllm.server import response_names
+from kvferry.workers.vllm.server.context import ServerContext
 from kvferry.workers.vllm.server.rendering import add_rendering_routes
 from kvferry.workers.vllm.server.shutdown import delay_shutdown
+from kvferry.workers.vllm.startup.weight_status import add_weight_status
 from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 
 

@@ -4,9 +4,9 @@ The hooks that the connector overrides are listed too, because vLLM would simply
 """
 
 from kvferry.workers.engine_check import Need
-from kvferry.workers.features.declarations import Part, declare_needs
-from kvferry.workers.vllm.features import names
-from kvferry.workers.vllm.features.names import Place
+from kvferry.workers.features.declarations import EngineAdapter, Part, declare_needs
+from kvferry.workers.vllm.compat import names
+from kvferry.workers.vllm.compat.names import Place
 
 _BASE = f"{names.CONNECTORS}v1.base:KVConnectorBase_V1."
 
@@ -266,7 +266,7 @@ _CHECKSUMS = {names.STEP: "kv_checksums_to_send", f"{names.CONNECTORS}v1.base:":
 _CPU_ATTENTION = {"vllm.v1.attention.backends.cpu_attn:": "CPUAttentionMetadataBuilder.isa"}
 _MAMBA = {"vllm.model_executor.layers.mamba.mamba_mixer2:": "MambaMixer2.norm Mixer2RMSNormGated.n_groups"}
 
-PARTS = (
+_PARTS = (
     Part(Place.CONNECTOR, (*_API, *_CONFIGURATION, *_CACHE_GROUPS)),
     Part(Place.SCHEDULER, _SCHEDULER),
     Part(Place.WORKER, _WORKER),
@@ -280,4 +280,8 @@ PARTS = (
     ),
     Part(Place.CPU_ATTENTION, declare_needs("to tell how a CPU arranges its pages", _CPU_ATTENTION)),
     Part(Place.MAMBA, declare_needs("to tell how ranks share a state", _MAMBA)),
+)
+
+CORE = EngineAdapter(
+    engine="vLLM", package="vllm", tested=("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"), core=_PARTS, features=()
 )
