@@ -318,7 +318,7 @@ class _Router:
             if plan.awaits_start:
                 yield job.started
             yield prefilled | self._env.timeout(plan.delay)
-            if not prefilled.triggered and self._overlap.reserve(flight, plan, self._usage.get(flight.pair.decode.name, 0.0)):
+            if not prefilled.triggered and self._overlap.reserve(flight, self._usage.get(flight.pair.decode.name, 0.0)):
                 return
         yield prefilled
 

@@ -273,14 +273,8 @@ class AdminService:
         self.traffic.update_gauges()
         export_split_metrics(self._list_splits(), self._metrics)
 
-    def update_savings(self, members: list[Member]) -> None:
-        """Add up what all instances have reported, and have their engines' counters read again for the next call."""
-        self._collect_misses()
-        self._savings.update(members)
-        _request_totals(members)
-
     async def update_savings_in_slices(self, members: list[Member]) -> None:
-        """As :meth:`update_savings`, but requests run in between."""
+        """Add up what all instances have reported, and have their engines' counters read again. Requests run in between."""
         for start in range(0, len(members), _MEMBERS_PER_SLICE):
             self._savings.read(members[start : start + _MEMBERS_PER_SLICE])
             await asyncio.sleep(0)

@@ -168,11 +168,6 @@ class TenantQueue:
             if flow.served > self._virtual_time:
                 self._idle[entry.tenant] = flow.served
 
-    def find_excess(self) -> tuple[float, Entry]:
-        """Return the most requests per unit of weight that a tenant has, and that tenant's last request."""
-        tails = ((len(flow.entries) / flow.weight, flow.entries[-1]) for flow in reversed(self._flows.values()))
-        return max(tails, key=lambda tail: (tail[0], tail[1].arrived))
-
     def predict_seconds_ahead(self, entry: Entry) -> float:
         """Return the prefill time of the queued requests that precede ``entry``, which is its tenant's newest."""
         own = self._flows[entry.tenant]

@@ -56,17 +56,6 @@ class Candidates:
         return key not in self._avoided and not self._registry.is_blocked(key)
 
 
-def find_candidates(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
-    """Yield the candidates of each compatibility class, as :func:`find_usable` does, each time first those with a free slot.
-
-    This is for the policies that do not price the wait for a slot.
-    """
-    for classes in find_usable(registry, demand, failures, now):
-        if with_slots := prefer_free_slots(classes):
-            yield with_slots
-        yield classes
-
-
 def mark_beside_pool(classes: list[Candidates]) -> list[Candidates]:
     """Return the classes, each with ``is_beside_pool`` set if they compete with a pool."""
     if len(classes) < 2 or not any(each.has_pool for each in classes):

@@ -11,8 +11,6 @@ from collections import Counter, OrderedDict
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
-import pytest
-
 from kvferry.clock import ManualClock
 from kvferry.common.metrics import Metrics
 from kvferry.router.backends.proxy.miss_tracking import MissLedger, MissTracker
@@ -23,8 +21,6 @@ from kvferry.router.request.outputs import OutputProgress
 from kvferry.router.request.position import Position
 from kvferry.router.request.stats import RequestStats
 from tests.support.prefixes import count_common
-
-needs_core = pytest.mark.skipif(not MissLedger.is_enabled, reason="the native core is not in use")
 
 CHAT = "/v1/chat/completions"
 MESSAGES = "/v1/messages"

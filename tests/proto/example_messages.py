@@ -16,7 +16,7 @@ from kvferry.errors import KvferryError, Stage, StaleGrantError, Where
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api, links, shared
-from kvferry.proto.codec.rpc import Rpc, Wire
+from kvferry.proto.codec.rpc import Wire
 from kvferry.transfer.protocol import wire
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
@@ -46,7 +46,7 @@ _SPECIAL: dict[str, Any] = {
     "CommitRequest.keys": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
-_RPCS = [each for module in (api, links) for each in vars(module).values() if isinstance(each, Rpc)]
+_RPCS = [*(getattr(api, name) for name in sorted(api.__all__)), links.CLOSE_PROBE, links.OPEN_PROBE, links.REPORT_LINKS]
 _TYPES: dict[int, str] = {number: name.removeprefix("TYPE_").lower() for name, number in FieldDescriptorProto.Type.items()}
 
 

@@ -84,7 +84,10 @@ class MooncakeClient(Client):
         return values
 
     def read_into(self, keys: Keys, outs: Sequence[Parts], fits: Callable[[int, int], bool]) -> list[int | None]:
-        """Return the result of :meth:`Values.get_parts`, and lease the values."""
+        """Lease each value, scatter it across its buffers in ``outs``, and return its size, or None on a miss.
+
+        A value is copied only if ``fits(value size, total size of its buffers)`` is true.
+        """
         heads = self._hash_heads(keys)
         take = scatter_into(outs, heads, lambda index, nbytes: fits(nbytes, count_bytes(outs[index])))
         return _mark_misses(self._read("get", heads, take, 0.0))

@@ -152,11 +152,6 @@ def read_prefill(answer: bytes) -> tuple[dict[str, Any], dict[str, Any] | None]:
     return params if isinstance(params, dict) and params.get("do_remote_prefill") is not False else {}, find_usage(body)
 
 
-def params_in(answer: bytes) -> dict[str, Any] | None:
-    """Extract ``kv_transfer_params`` from a prefill response, or return None if the instance kept no KV."""
-    return read_prefill(answer)[0] or None
-
-
 def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
     """Return the transfer ID and each rank's connector address. Only kvferry's connector reports addresses."""
     name = RequestId(str(params.get("remote_request_id")))

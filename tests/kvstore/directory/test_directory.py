@@ -77,6 +77,7 @@ async def test_junk_in_redis_is_left_out_and_logged_once(redis_server: RedisServ
         await client.execute_command("HSET", "{kvferry}:nodes", member, text)  # type: ignore[no-untyped-call]
         await client.execute_command("ZADD", "{kvferry}:nodes:expiry", "1e15", member)  # type: ignore[no-untyped-call]
     await client.zadd("{kvferry}:nodes:expiry", {"n:5": 1e15})
+    await client.delete("{kvferry}:nodes:changes")  # The reader then lists all nodes.
     for _ in range(2):
         assert await directory.nodes() == (node("good"),)
     assert len([record for record in caplog.records if "invalid node announcement" in record.message]) == len(junk) + 1
@@ -151,7 +152,7 @@ SCALARS = st.none() | st.integers() | st.text(max_size=3)
 
 @given(SCALARS | st.lists(SCALARS, max_size=3) | st.dictionaries(st.text(max_size=9), SCALARS, max_size=3))
 def test_json_that_is_not_a_node_is_a_value_error(value: object) -> None:
-    with pytest.raises(ValueError, match="not an object"):
+    with pytest.raises(ValueError, match="Expected|missing required"):
         node_from_json(json.dumps(value))
 
 
@@ -161,5 +162,5 @@ def test_node_json_with_one_invalid_field_raises_a_value_error(name: str, value:
     if name == "worker" and value is None:
         return
     raw[name] = value
-    with pytest.raises(ValueError, match="not an object"):
+    with pytest.raises(ValueError, match="Expected|missing required"):
         node_from_json(json.dumps(raw))

@@ -2,7 +2,6 @@
 
 from kvferry.router.backends.vllm.monitor import Monitor
 from tests.fakes.cluster import eventually
-from tests.fakes.miss_world import needs_core
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import vllm_cluster
 from tests.fakes.vllm_events import PROMPT, create_feed, make_event
@@ -28,7 +27,6 @@ async def test_cached_prefix_is_located_on_all_instances_under_any_alias_of_the_
         await eventually(lambda: finds("m", [2]), "cleared blocks are forgotten")
 
 
-@needs_core
 async def test_prefill_time_lost_to_cache_misses_is_reported_when_instances_list_different_model_aliases(monkeypatch):
     timing = (
         b'\nvllm:kvferry_prompt_tokens_total{source="computed"} 100'

@@ -8,11 +8,9 @@ from kvferry.config import Placement
 from kvferry.router.admin.store_advice import list_store_advice
 from kvferry.router.fleet.instances import Instance
 from kvferry.types import Role
-from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
 
 
-@needs_core
 async def test_prompt_that_two_instances_compute_leads_to_advice():
     async def list_advice():
         warnings = (await router.http.post("/admin/api/GetCluster", json={})).json()["warnings"]

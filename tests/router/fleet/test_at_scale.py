@@ -27,7 +27,6 @@ from kvferry.router.app import Router
 from kvferry.router.fleet.instances import Pair
 from tests.benchmarks.fleet import sidecars
 from tests.benchmarks.fleet.engines import MockEngines
-from tests.fakes.miss_world import needs_core
 
 NUM_INSTANCES = 4
 
@@ -135,7 +134,6 @@ async def test_health_check_of_an_idle_instance_in_a_large_fleet_fetches_neither
     assert calls.keys().isdisjoint({"v1/models", "metrics", "metrics/"})
 
 
-@needs_core
 async def test_router_memory_per_open_stream_is_little_more_than_the_request_body_size(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,9 +7,8 @@ import pytest
 
 from kvferry.router.misses import attribution, memory
 from kvferry.router.misses.causes import Cause, hide_other_tenants
-from tests.fakes.miss_world import World, needs_core
+from tests.fakes.miss_world import World
 
-pytestmark = needs_core
 SEEDS = range(int(os.environ.get("KVFERRY_TEST_MISS_SEEDS", "12")))
 NUM_SCENARIOS = 20
 

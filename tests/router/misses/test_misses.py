@@ -16,9 +16,8 @@ from kvferry.router.misses.causes import Cause
 from kvferry.router.misses.diagnostics import Sent, SentPrompts
 from kvferry.router.misses.memory import PromptMemory, Variant
 from kvferry.stored import LookupPart, MissReason
-from tests.fakes.miss_world import CHAT, MESSAGES, RESPONSES, TEXT, Tracking, create_monitor, needs_core
+from tests.fakes.miss_world import CHAT, MESSAGES, RESPONSES, TEXT, Tracking, create_monitor
 
-pytestmark = needs_core
 BASE = Variant("base", "", ())
 
 

@@ -11,13 +11,11 @@ from kvferry.proto.codec import api
 from kvferry.router.misses.causes import Cause, Miss
 from tests.fakes import stores
 from tests.fakes.cluster import eventually
-from tests.fakes.miss_world import needs_core
 from tests.fakes.sglang import serve_pair
 from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
 from tests.fakes.vllm import vllm_cluster
 from tests.support.daemons import LAYOUT
 
-pytestmark = needs_core
 PROMPT = "0123456789abcdef" * 40
 ADMIN_KEY = "an-admin-key-for-the-tests"
 STORED = PROMPT[: 8 * LAYOUT.block_tokens]

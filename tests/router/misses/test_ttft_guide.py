@@ -12,11 +12,10 @@ from aiohttp import web
 
 from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, generate_vocabulary
-from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import format_metrics, router_process
 from tests.support.guides import read_sessions
 
-pytestmark = [needs_core, pytest.mark.slow, pytest.mark.extended]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 NUM_TURNS = 10
 
 

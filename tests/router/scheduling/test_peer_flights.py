@@ -87,7 +87,7 @@ def test_samples_limits_and_adapter_of_a_peers_request_count_until_it_ends():
     flight = routers.sender.place(demand, Failures(), 0, Random(0))
     routers.deliver(0)
     routers.receiver.report_engine_load("i0", 8, 1024)
-    mirrored = routers.receiver.registry.records["i0"].backlog
+    mirrored = routers.receiver.registry.records["i0"].backlog.decodes
     assert mirrored.responses == flight.decode.backlog.decodes.responses
     assert (mirrored.responses.num_tokens, mirrored.adapters, mirrored.num_foreign) == (16_000, {"a": 1}, 0)
     flight.finish(1, 16_000)

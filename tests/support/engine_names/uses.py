@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvferry.workers.features.declarations import list_needs
 
 _PROBES = {"getattr", "hasattr", "setattr", "delattr", "intercept"}
-_STACK_SEARCHES = {"find_on_stack", "find_caller", "require_on_stack"}
+_STACK_SEARCHES = {"find_on_stack", "require_on_stack"}
 # These return one of their arguments, or its items or attributes.
 _TRANSPARENT = {"copy", "enumerate", "filter", "getattr", "iter", "list", "next", "reversed", "sorted", "tuple", "type", "zip"}
 _PYTHON_NAMES = {"name", "value", "_replace"}.union(*map(dir, (dict, list, set, str, bytes, int, deque)))

@@ -23,7 +23,7 @@ from kvferry.bench.router.long_prompts import generate_turns
 from kvferry.bench.router.routers import build_own_command, start_router
 from kvferry.bench.router.serving import _time_chats
 from kvferry.bench.router.workload import Turn, generate_chats
-from kvferry.router.backends.proxy.miss_tracking import MissLedger
+from kvferry.router.backends.proxy.request import ProxyRequest
 
 SIGNALS = {True: signal.SIGUSR1, False: signal.SIGUSR2}
 
@@ -101,8 +101,12 @@ async def measure(num_rounds):
 
 
 def run_router():
-    for each in SIGNALS.values():
-        signal.signal(each, lambda number, _: setattr(MissLedger, "is_enabled", number == SIGNALS[True]))
+    async def skip(*_):
+        pass
+
+    methods = {SIGNALS[True]: ProxyRequest.track_misses, SIGNALS[False]: skip}
+    for each in methods:
+        signal.signal(each, lambda number, _: setattr(ProxyRequest, "track_misses", methods[number]))
     runpy.run_module("kvferry.cli", run_name="__main__")
 
 

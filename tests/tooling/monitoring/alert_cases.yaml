@@ -119,20 +119,14 @@ tests:
     interval: 1m
     input_series:
       - {series: 'kvferry_sidecar_receives_total{job="bad", outcome="checksum_mismatch"}', values: "0x30 1x10"}
+      - {series: 'kvferry_sidecar_block_reads_total{job="reader", outcome="checksum_mismatch"}', values: "0x30 1x10"}
       - {series: 'kvferry_sidecar_receives_total{job="good", outcome="checksum_mismatch"}', values: "0 1x40"}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 35m
-        exp_samples: [{labels: '{alertname="KvferryChecksumMismatch", job="bad"}', value: 1}]
-
-  - name: KvferryChecksumMismatch
-    interval: 1m
-    input_series:
-      - {series: 'kvferry_sidecar_block_reads_total{job="bad", outcome="checksum_mismatch"}', values: "0x30 1x10"}
-    promql_expr_test:
-      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
-        eval_time: 35m
-        exp_samples: [{labels: '{alertname="KvferryChecksumMismatch", job="bad"}', value: 1}]
+        exp_samples:
+          - {labels: '{alertname="KvferryChecksumMismatch", job="bad"}', value: 1}
+          - {labels: '{alertname="KvferryChecksumMismatch", job="reader"}', value: 1}
 
   - name: KvferryHandoffsFailing
     interval: 1m

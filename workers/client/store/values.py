@@ -132,16 +132,6 @@ class Values:
 
         return await self.read(heads, scatter_into([(out,) for out in outs], heads, require_room), retention)
 
-    async def get_parts(
-        self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
-    ) -> list[int | None]:
-        """Return the size of each value, or None on a miss, and scatter the value across its buffers in ``outs``.
-
-        A value is copied only if ``fits(value size, total size of its buffers)`` is true.
-        """
-        take = scatter_into(outs, heads, lambda index, nbytes: fits(nbytes, count_bytes(outs[index])))
-        return await self.read(heads, take, 0.0)
-
     async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
         """Fetch each value into the sidecar's memory, and return its size in bytes, or None on a miss."""
         return await self.read(heads, None, retention)

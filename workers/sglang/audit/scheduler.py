@@ -27,7 +27,7 @@ from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
 from kvferry.workers.sglang.audit.sketcher import Capture, Sketcher
 from kvferry.workers.sglang.cache.pools import check_options, view_entries
-from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
+from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel
 from kvferry.workers.sglang.features import check_part
 from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.identity.weights import get_identity
@@ -175,7 +175,7 @@ class _Audits:
         parallel = get_parallel()
         reading = self._kept.get(order.id)
         share = reading.take_share(order, parallel.attn_tp_size * parallel.pp_size) if reading else Share(NOT_KEPT)
-        number = self._stages.start(join_shares(self._compat.gather(self._scheduler, share)))
+        number = self._stages.start(join_shares(gather(self._scheduler, share)))
         request.kvferry_reply = partial(self._finish_reply, order, reading, number)
 
     def _finish_reply(self, order: Order, reading: Reading | None, number: int, request: Any) -> None:

@@ -26,9 +26,7 @@ from kvferry.router.cluster import Cluster
 from kvferry.router.payloads.bodies import read
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import Role
-from tests.router.backends.proxy.chats import build_chat, needs_core
-
-pytestmark = needs_core
+from tests.router.backends.proxy.chats import build_chat
 
 BLOCK_TOKENS = 16
 NUM_TURNS = 60

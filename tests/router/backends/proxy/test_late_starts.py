@@ -21,7 +21,6 @@ from kvferry.common.protocol.trails import FEATURES_HEADER
 from kvferry.config import Placement
 from kvferry.kvstore.redis_directory import RedisDirectory
 from tests.fakes.cluster import eventually, serving
-from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import FakeVllm, listening
 from tests.support.redis_server import RedisServer
 
@@ -219,7 +218,6 @@ async def explain(router, messages, previous=None, **fields):
     return response, Counter({each["cause"]: each["num_tokens"] for each in response["kvferry"]["misses"]})
 
 
-@needs_core
 async def test_cache_miss_is_blamed_on_routing_if_another_engine_cached_the_prefix_before_the_router_started(fleet):
     holder = await fleet.add_engine(has_feed=True)
     await fleet.add_engine(has_feed=True)
@@ -232,7 +230,6 @@ async def test_cache_miss_is_blamed_on_routing_if_another_engine_cached_the_pref
     assert causes == {"routed_elsewhere": 384, "new_content": 24}
 
 
-@needs_core
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
 async def test_cache_miss_diagnostics_do_not_depend_on_which_router_served_the_previous_chat_turn(fleet, tmp_path):
     server = RedisServer(tmp_path)

@@ -11,10 +11,8 @@ import pytest
 from kvferry.router.misses.memory import PromptMemory, Variant
 from kvferry.router.misses.prompts import split
 from kvferry.router.payloads import bodies
-from tests.fakes.miss_world import needs_core
 from tests.support.prefixes import count_common
 
-pytestmark = needs_core
 SEEDS = range(int(os.environ.get("KVFERRY_TEST_MISS_SEEDS", "12")))
 WORDS = ["word ", "é語", "\\", '"', "\n", "},{", "]", '"cache_control":{}', '"role":"system"', '"}]']
 

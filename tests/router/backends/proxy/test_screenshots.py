@@ -14,12 +14,9 @@ from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.policy import Demand
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.conversations import PATHS
-from tests.fakes.miss_world import needs_core
 from tests.fakes.screenshots import Turn, draw_screenshot, write_words
 from tests.fakes.sglang import FakeSglang
 from tests.fakes.vllm import vllm_cluster
-
-pytestmark = needs_core
 
 
 @contextlib.asynccontextmanager

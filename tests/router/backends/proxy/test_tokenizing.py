@@ -16,7 +16,7 @@ from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, P
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.payloads.bodies import read
 from kvferry.router.request.tokens import hash_keys, parse_tokens, to_tokens
-from tests.router.backends.proxy.chats import build_chat, needs_core
+from tests.router.backends.proxy.chats import build_chat
 
 DOCUMENT = " ".join(f'wörd{index} "語"\n' for index in range(3000))
 
@@ -49,7 +49,6 @@ class Engine:
         return self.num_bytes
 
 
-@needs_core
 @pytest.mark.parametrize("role_first", [True, False])
 async def test_only_the_new_end_of_a_chat_is_tokenized(role_first):
     engine = Engine()
@@ -62,7 +61,6 @@ async def test_only_the_new_end_of_a_chat_is_tokenized(role_first):
     assert await engine.check(messages=build_chat(*texts, role_first=role_first)) == 0
 
 
-@needs_core
 async def test_cached_tokenization_is_reused_only_for_the_same_tenant_and_options_until_it_expires():
     engine = Engine()
     await engine.check(prompt=DOCUMENT, cache_salt="a")
@@ -73,7 +71,6 @@ async def test_cached_tokenization_is_reused_only_for_the_same_tenant_and_option
     assert await engine.check(prompt=DOCUMENT, cache_salt="a") > len(DOCUMENT)
 
 
-@needs_core
 async def test_whole_chat_is_tokenized_if_its_last_messages_tokenize_differently_on_their_own():
     engine = Engine()
     engine.numbers_turns = True

@@ -8,7 +8,6 @@ from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.demand import Demand
 from tests.fakes.cluster import eventually
-from tests.fakes.miss_world import needs_core
 from tests.fakes.vllm import vllm_cluster
 from tests.fakes.vllm_events import PROMPT, SIZE, create_feed, make_event, store
 
@@ -51,7 +50,6 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"
 
 
-@needs_core
 async def test_background_tokenization_of_a_long_turn_finishes_after_its_request_has_ended(monkeypatch, caplog):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     has_ended = asyncio.Event()
