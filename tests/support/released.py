@@ -13,12 +13,6 @@ COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033", "944557f7", "45f9c3b9", "97
 LATEST = "b9dbf204c"  # 0.8
 
 
-def mark_for_ci(commits):
-    """Return ``commits`` as parameters, of which CI runs the oldest and the two newest, so that a release adds no time."""
-    in_ci = (commits[0], *commits[-2:])
-    return [pytest.param(commit, marks=() if commit in in_ci else pytest.mark.extended) for commit in commits]
-
-
 def extract(directory, commit, *paths):
     """Write the ``paths`` of ``commit`` into ``directory``. A missing commit skips the test, and a missing path fails it."""
     git = shutil.which("git") or pytest.skip("needs git")

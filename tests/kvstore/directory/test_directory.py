@@ -152,7 +152,7 @@ SCALARS = st.none() | st.integers() | st.text(max_size=3)
 
 @given(SCALARS | st.lists(SCALARS, max_size=3) | st.dictionaries(st.text(max_size=9), SCALARS, max_size=3))
 def test_json_that_is_not_a_node_is_a_value_error(value: object) -> None:
-    with pytest.raises(ValueError, match="Expected|missing required"):
+    with pytest.raises(ValueError, match=r"Expected|missing required"):
         node_from_json(json.dumps(value))
 
 
@@ -162,5 +162,5 @@ def test_node_json_with_one_invalid_field_raises_a_value_error(name: str, value:
     if name == "worker" and value is None:
         return
     raw[name] = value
-    with pytest.raises(ValueError, match="Expected|missing required"):
+    with pytest.raises(ValueError, match=r"Expected|missing required"):
         node_from_json(json.dumps(raw))

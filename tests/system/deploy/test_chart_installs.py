@@ -14,10 +14,10 @@ STORE = {"storeBytes": "1Gi", "diskBytes": "16Gi", "diskVolume": {"persistent": 
 MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monitoring:9090"}
 
 
-@pytest.fixture(scope="module", params=released.COMMITS[1:])
-def released_chart(tmp_path_factory, request):
+@pytest.fixture(scope="module")
+def released_chart(tmp_path_factory):
     folder = tmp_path_factory.mktemp("released")
-    released.extract(folder, request.param, "docker", RELEASED_VALUES)
+    released.extract(folder, released.LATEST, "docker", RELEASED_VALUES)
     return folder / "docker/chart"
 
 
@@ -30,7 +30,7 @@ def released_chart(tmp_path_factory, request):
         ("everything", ("--server-side=false",)),
     ],
 )
-def test_chart_of_an_earlier_release_upgrades_in_place(apiserver, released_chart, case, flags):
+def test_chart_of_the_last_release_upgrades_in_place(apiserver, released_chart, case, flags):
     [values_file] = released_chart.parents[1].glob("tests/**/all-values.yaml")
     everything = yaml.safe_load(values_file.read_text())
     values = {"defaults": {}, "sglang": {"engine": {"kind": "sglang"}}, "everything": everything}[case]

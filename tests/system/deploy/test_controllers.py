@@ -23,7 +23,7 @@ from tests.system.deploy.values import RDMA, build_vllm_values
 from tests.vllm.support.launchers import forking
 
 pytestmark = pytest.mark.timeout(3000)
-RELEASE = "97bb76ba"
+RELEASE = released.LATEST
 # All nodes share this machine's memory, so the pools are small. Everything else is the chart's default.
 VALUES = {"model": {"name": "tiny"}, "sidecar": {"args": ["--pool-bytes=32MiB"]}}
 RELEASED_IMAGE = {"image": {"registry": "registry.example.com", "tag": RELEASE}}
