@@ -124,8 +124,8 @@ class RouterConfig(AdmissionOptions):
         "Remove the fields of a vLLM request that only the router may set, such as kv_transfer_params.do_remote_prefill, "
         "instead of refusing the request.",
     )
-    inference: bool = http_option(
-        True, "Serve clients' requests. Turn it off if another router does that, so that none can go around it."
+    no_inference: bool = http_option(
+        False, "Refuse clients' requests, so that none can go around the fleet's own router."
     )
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
     max_inflight_bytes: int = http_option(

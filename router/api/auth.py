@@ -120,7 +120,7 @@ class Authenticator:
         self._state_digest = hash_key(self.state.admin_key) if self.state.admin_key else None
         self._checks_host = needs_host_check(config)
         self._allowed_origins = config.allowed_origins
-        self._serves_inference = config.inference
+        self._serves_inference = not config.no_inference
         self._refusals = metrics.counter("refused_http_requests")
         self._engine_key = EngineKey(config.engine_api_key_file)
         self._keys = _watch(config.api_keys_file, "--api-keys-file", lambda content: parse_keys(parse_toml(content)))

@@ -73,7 +73,7 @@ async def test_router_that_can_serve_no_instance_is_never_healthy(tmp_path, caps
 
 
 async def test_router_without_inference_refuses_clients_and_serves_the_dashboard():
-    async with serving([], wait_ready=False, inference=False) as cluster:
+    async with serving([], wait_ready=False, no_inference=True) as cluster:
         for path in ("/v1/completions", "/v1/chat/completions", "/tokenize"):
             response = await cluster.http.post(path, json={"model": "m", "prompt": "a"})
             assert response.status_code == 403
