@@ -25,7 +25,7 @@ from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE, KeyPair
 _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 CA_LIFETIME = timedelta(days=3650)
-# Certificates are backdated for peers whose clocks are behind.
+# Certificates are backdated by a hundredth of their lifetime, and at least by this, because clocks differ and get corrected.
 _CLOCK_SKEW = timedelta(minutes=5)
 
 
@@ -116,13 +116,15 @@ def _start_certificate(
         encipher_only=False,
         decipher_only=False,
     )
+    now = datetime.now(UTC)
+    starts_at = now - max(_CLOCK_SKEW, (expires_at - now) / 100)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _CLOCK_SKEW)
+        .not_valid_before(starts_at)
         .not_valid_after(expires_at)
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
@@ -154,7 +156,11 @@ def _write_pair(directory: Path, pair: KeyPair) -> None:
 def _replace(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically. An existing file keeps its owner and mode, so that a running service can still read it."""
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as private:
-        (draft := Path(private) / path.name).write_bytes(content)
+        draft = Path(private) / path.name
+        with draft.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
         if path.exists():
             previous = path.stat()
             os.chown(draft, previous.st_uid, previous.st_gid)
