@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from kvferry import security
 from kvferry.common.host_addresses import LOOPBACK, WILDCARDS, find_source_address
 from kvferry.common.options import is_insecure
+from kvferry.common.redact import redact
 from kvferry.config import RouterConfig
 from kvferry.config.common import is_unset
 from kvferry.errors import ConfigError
@@ -126,6 +127,20 @@ def choose_join_listen(config: RouterConfig) -> str:
         return ""
     host, _, port = config.directory_listen.rpartition(":")
     return f"{host}:{int(port) + 1 if int(port) else 0}"
+
+
+def require_protected_redis(url: str) -> None:
+    """Raise ConfigError if a valid Redis URL is on the network and has no credentials."""
+    from kvferry.kvstore.directory.redis_url import parse_redis_url  # The Redis client is an optional dependency.
+
+    if is_insecure() or not is_remote(url) or parse_redis_url(url).has_credentials:
+        return
+    why = "any host that reaches it could announce an engine and receive prompts"
+    hint = (
+        "Give Redis a password, and use redis://:PASSWORD@HOST:PORT or redis://HOST:PORT?password_file=PATH. "
+        "On a trusted network, you can instead set KVFERRY_INSECURE=1 for all routers, sidecars and engines."
+    )
+    raise ConfigError(f"the Redis at {redact(url)} has no password", why=why, hint=hint)
 
 
 def _load_keys(state: StateDirectory, config: RouterConfig) -> StateKeys:

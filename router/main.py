@@ -36,7 +36,7 @@ from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
-from kvferry.router.credentials import RouterCredentials
+from kvferry.router.credentials import RouterCredentials, require_protected_redis
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.process.allocator import keep_spare_memory
 from kvferry.router.process.collector import collect_garbage
@@ -175,6 +175,7 @@ async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Direct
 
         shared = RedisDirectory(config.directory)
         stack.push_async_callback(shared.close)
+        require_protected_redis(config.directory)
         return shared
     clock = RunningClock(SystemClock())  # Sidecars cannot renew their entries while the router does not run.
     stack.callback(asyncio.create_task(clock.run()).cancel)

@@ -315,13 +315,13 @@ _JOIN_EXAMPLES = """examples:
   kvferry token --rotate"""
 _INIT_EXAMPLES = """examples:
   kvferry init fleet --router 10.0.0.1
-  kvferry init fleet --router llm.example.com --directory rediss://redis:6379"""
+  kvferry init fleet --router llm.example.com --directory 'rediss://redis:6379?password_file=/run/secrets/redis'"""
 _CERTS_EXAMPLES = """examples:
   kvferry certs ./certs
   kvferry certs ./certs --hosts router.example.com,redis --days 30"""
 _ROUTER_EXAMPLES = """examples:
   kvferry router --host 0.0.0.0 --directory-listen 0.0.0.0:7000
-  kvferry router --directory redis://redis:6379
+  kvferry router --directory 'redis://redis:6379?password_file=/run/secrets/redis'
   kvferry router --prefill http://127.0.0.1:8100 --decode http://127.0.0.1:8200"""
 _DAEMON_EXAMPLES = """examples:
   kvferry daemon --role prefill --directory router:7000 --listen 10.0.0.7:7100 --data-listen 10.0.0.7:7200

@@ -41,6 +41,11 @@ class RedisUrl:
     options: dict[str, Any] = field(repr=False)
 
     @property
+    def has_credentials(self) -> bool:
+        """Whether a client presents a password or a certificate."""
+        return any(self.options.get(name) for name in ("password", "password_file", "ssl_certfile"))
+
+    @property
     def files(self) -> dict[str, Path]:
         """The password and certificate files that the URL names, by query parameter."""
         return {name: Path(self.options[name]) for name in _FILE_OPTIONS if name in self.options}

@@ -87,9 +87,9 @@ class ReadmeFleet:
 
     def _add_redis(self) -> None:
         host = self.site.add_host("redis")
-        host.start("redis-server", "--bind", host.ip, "--protected-mode", "no", "--save", "", "--dir", host.folder)
+        host.start("redis-server", "--bind", host.ip, "--requirepass", "secret", "--save", "", "--dir", host.folder)
         self.heads.append(self.site.add_host("other-head"))
-        self.directory = f"redis://{host.ip}:6379"
+        self.directory = f"redis://:secret@{host.ip}:6379"
         flags = self._arguments[: self._arguments.index("--directory-listen")]
         self._arguments = [*flags, "--directory", self.directory]
 

@@ -5,7 +5,9 @@ import contextlib
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -99,6 +101,40 @@ async def test_routers_on_redis_share_their_hosts_join_port(tmp_path: Path, monk
         for _ in range(2):
             await RouterCredentials(RouterConfig(directory="redis://redis"), stack).start()
         assert Issuer(StateDirectory.locate()).build_token().routers == (f"127.0.0.1:{port}",)
+
+
+@pytest.mark.parametrize("url", ["redis://redis", "rediss://user@redis", "redis://:@redis", "redis+cluster://a:1,127.0.0.1:2"])
+def test_redis_on_the_network_needs_a_password(url, monkeypatch):
+    with pytest.raises(ConfigError, match=r"has no password.*KVFERRY_INSECURE=1"):
+        router_credentials.require_protected_redis(url)
+    monkeypatch.setenv("KVFERRY_INSECURE", "1")
+    router_credentials.require_protected_redis(url)
+
+
+@pytest.mark.parametrize("url", ["redis://localhost", "redis://:a@redis", "redis://redis?password_file=f", "unix:///redis.sock"])
+def test_redis_on_this_host_or_with_a_password_is_accepted(url):
+    assert router_credentials.require_protected_redis(url) is None
+
+
+def test_router_with_an_open_redis_exits_and_names_the_cause():
+    flags = ["--port=0", "--directory=redis://redis.invalid", "--join-listen=127.0.0.1:0", "--no-inference"]
+    result = subprocess.run([sys.executable, "-m", "kvferry.cli", "router", *flags], capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert "has no password" in result.stderr
+
+
+async def test_state_directory_works_after_the_clock_was_a_week_ahead_at_its_creation(tmp_path, monkeypatch):
+    class Ahead(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(days=7)
+
+    monkeypatch.setenv("KVFERRY_STATE_DIR", str(tmp_path))
+    with monkeypatch.context() as patch:
+        patch.setattr("kvferry.security.authority.datetime", Ahead)
+        Issuer(StateDirectory.locate(), may_create=True)
+    await configure_member(None, "127.0.0.1:7000")
+    assert get_credentials().get().principal.roles == {PeerRole.SIDECAR}
 
 
 async def test_only_a_sidecar_without_a_directory_starts_without_a_state_directory(

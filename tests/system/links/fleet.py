@@ -49,8 +49,8 @@ class Fleet:
         (folder / "mock").mkdir()
         Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(folder / "mock/tokenizer.json"))
         redis = network.add_host("redis")
-        redis.start("redis", "redis-server", "--bind", redis.ip, "--protected-mode", "no", "--save", "", "--dir", folder)
-        self._directory = f"--directory=redis://{redis.ip}"
+        redis.start("redis", "redis-server", "--bind", redis.ip, "--requirepass", "secret", "--save", "", "--dir", folder)
+        self._directory = f"--directory=redis://:secret@{redis.ip}"
         self.routers = self.steering, self.plain = (
             self._start_router("steering"),
             self._start_router("plain", "--link-steering=off"),

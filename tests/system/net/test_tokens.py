@@ -137,13 +137,13 @@ def test_one_variable_opens_a_fleet_and_status_says_so(site, model, fleet):
 
 def test_two_routers_on_redis_take_one_token(site, model, tmp_path):
     store = site.add_host("redis")
-    store.start("redis-server", "--bind", store.ip, "--protected-mode", "no", "--save", "", "--dir", tmp_path)
+    store.start("redis-server", "--bind", store.ip, "--requirepass", "secret", "--save", "", "--dir", tmp_path)
     heads = [site.add_host(name) for name in ("first", "second")]
     environment = os.environ | {"KVFERRY_STATE_DIR": str(tmp_path / "state")}
     for head in heads:
-        head.start(*KVFERRY, "router", "--port=8080", f"--directory=redis://{store.ip}", env=environment)
+        head.start(*KVFERRY, "router", "--port=8080", f"--directory=redis://:secret@{store.ip}", env=environment)
     site.wait_for(lambda: all("serving on" in head.log.read_text() for head in heads))
     code = heads[0].run(*KVFERRY, "token", env=environment).partition("@")[0]
-    start_pair(site, model, f"redis://{store.ip}", KVFERRY_TOKEN=f"{code}@{heads[0].ip}:7001,{heads[1].ip}:7001")
+    start_pair(site, model, f"redis://:secret@{store.ip}", KVFERRY_TOKEN=f"{code}@{heads[0].ip}:7001,{heads[1].ip}:7001")
     for head in heads:
         wait_for_handoff(site, head)

@@ -39,8 +39,8 @@ class Site(Servers):
     def start_directory(self):
         host = self.enter_context(self._network.add_host("redis"))
         run("ip link set eth0 gso_max_segs 1", host._within)
-        host.start("redis", "redis-server", "--bind", host.ip, "--protected-mode", "no", "--save", "", "--dir", self.directory)
-        self._directory = [f"--directory=redis://{host.ip}"]
+        host.start("redis", "redis-server", "--bind", host.ip, "--requirepass", "secret", "--save", "", "--dir", self.directory)
+        self._directory = [f"--directory=redis://:secret@{host.ip}"]
 
     def add_router(self, *flags):
         port = next(ports)
