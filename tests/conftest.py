@@ -172,6 +172,12 @@ def local_fleet():
     join_local_fleet()
 
 
+@pytest.fixture
+def plaintext(monkeypatch):
+    """Turn credentials off, for a test that reads or writes a connection's bytes itself."""
+    monkeypatch.setenv("KVFERRY_INSECURE", "1")
+
+
 @pytest.fixture(autouse=True)
 def _restore_logging():
     """Remove the log handlers that in-process commands attach to pytest's temporary stderr."""

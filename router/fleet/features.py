@@ -1,7 +1,7 @@
 """Decides which features an instance runs without, from its own report and from what it cannot report itself. Pure.
 
 An instance cannot know that a proxy drops headers, and it has no way to report anything if its API server lacks the plug-in.
-A missing report alone is no fault, because earlier releases and engines without kvferry have none.
+A missing report alone is no fault, because engines without kvferry have none.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Observation:
         report: None if the instance serves none.
         returned_headers: The names of the headers with which the report arrived.
         announced: The features in the response to its last health check.
-        has_connector_metrics: It exports counters that only releases with trails have.
+        has_connector_metrics: It exports the counters of kvferry's connector.
         has_other_connector: Something other than kvferry performs its hand-offs.
         lacks_cache: The router routes by cached prefixes, and follows neither a feed nor KV events of this instance.
         requires_key: It requires an API key that the router does not have.
@@ -94,10 +94,10 @@ def _explain_missing_report(seen: Observation) -> Iterator[FeatureOff]:
         reason = "its API server has not loaded kvferry's plug-in, or a proxy hides that; check VLLM_PLUGINS"
         yield from _list_server_features(seen, reason, is_expected=False)
     elif Feature.RESUME not in seen.announced:
-        reason = "it announces no trails: it runs an earlier release of kvferry, or none"
+        reason = "it announces no trails, so it runs without kvferry"
         yield FeatureOff(OptionalFeature.FAILOVER, reason, expected=True)
     else:
-        reason = f"it runs an earlier release of kvferry, or a proxy blocks {PATHS[0]}"
+        reason = f"a proxy blocks {PATHS[0]}"
         yield FeatureOff(OptionalFeature.FEATURE_REPORT, reason, expected=True)
 
 

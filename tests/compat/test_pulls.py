@@ -13,7 +13,7 @@ from tests.kvstore.directory.holders import draw_keys
 from tests.support import released
 from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("plaintext")]
 
 INFO = worker_info(Role.STORE, context=1024)
 

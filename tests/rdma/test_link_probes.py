@@ -45,6 +45,8 @@ async def test_each_rail_is_probed_and_can_be_avoided(tmp_path):
             await expect(count_queue_pairs, idle)
 
             prefill, decode = [await cluster.engine(name, 1) for name in "pd"]
+            [(agent, _)] = prefill
+            agent.endpoint.address = sender.info.control  # Only Unix sockets reach the sidecar from this network namespace.
             for seconds, ports in ((600, ["rxe_C2/1"]), (0, ["rxe_C1/1", "rxe_C2/1"])):
                 await hand_off(prefill, decode, f"before {seconds}")
                 await sender.ask(

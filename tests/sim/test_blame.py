@@ -179,6 +179,7 @@ def test_deadlines_that_pass_while_the_router_is_stopped_count_against_no_instan
     simulate(scenario)
 
 
+NO_NAME = {"transfer_id": "", "remote_request_id": ""}
 PLANTED = {
     "lost time is the engines'": (lag.RunningClock, "count_lost", lambda *_: 0.0, check_starved_router, "paid|innocent"),
     "every 500 is the instance's": (
@@ -191,7 +192,7 @@ PLANTED = {
     "progress is no evidence": (blame.Ledger, "note_progress", lambda *_: None, check_bad_client, "blamed the innocent"),
     "timeouts are nobody's": (blame.Ledger, "note_timeout", lambda *_: False, check_faulty_instance, "a silent instance"),
     "success elsewhere is ignored": (blame.Ledger, "note_outlier", lambda *_: False, check_faulty_instance, "a failing instance"),
-    "transfers have no name": (attempt, "name_transfer", lambda _: {"remote_request_id": ""}, check_serial_abort, "leaked"),
+    "transfers have no name": (attempt, "name_transfer", lambda _: NO_NAME, check_serial_abort, "leaked"),
 }
 
 
@@ -258,8 +259,8 @@ def test_requests_survive_the_reload_of_their_lora_adapter(name):
             models.remove("adapter")
             asyncio.get_running_loop().call_later(10, models.append, "adapter")
             waiting = asyncio.create_task(world.complete(model="adapter"))
-            assert (await world.complete()).ttft_seconds < 3
-            assert (await waiting).pair.is_aggregated == (name == "p0")
+            assert (await world.complete()).progress.ttft_seconds < 3
+            assert (await waiting).position.pair.is_aggregated == (name == "p0")
         for engine in world.engines.values():
             engine.models = ["m"]
         async with asyncio.timeout(5):

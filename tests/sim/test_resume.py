@@ -285,7 +285,7 @@ def test_stalled_migration_target_does_not_delay_the_request(simulate, stream, d
         if dies:
             asyncio.get_running_loop().call_later(8, setattr, target, "fault", "dead")
         leaving = asyncio.create_task(source.leave())
-        assert (await running).pair.decode.name == source.name
+        assert (await running).position.pair.decode.name == source.name
         assert world.clock.now() - started < 400 * vllm_world.STEP_SECONDS + 2
         assert count(world, "stayed") > 0
         await leaving
@@ -318,7 +318,7 @@ def test_stream_leaves_a_stalled_instance_only_if_another_takes_it(simulate, is_
         source.fault = "hung"
         await asyncio.sleep(world.config.stall_timeout + 20)
         source.fault = None
-        assert (await running).pair.decode.name == (source if is_refused else target).name
+        assert (await running).position.pair.decode.name == (source if is_refused else target).name
         assert count(world, "stayed" if is_refused else "resumed") > 0
         assert target.name not in world.list_blamed()
 
@@ -338,7 +338,7 @@ def test_stream_leaves_a_stalled_instance_once_its_migration_target_has_restarte
         target.fault = "dead"
         await asyncio.sleep(5)
         target.fault = None
-        assert (await running).pair.decode.name == target.name
+        assert (await running).position.pair.decode.name == target.name
 
     simulate(scenario)
 
@@ -404,7 +404,7 @@ def test_failover_waits_for_a_briefly_unavailable_decode_instance_to_recover(sim
         target.fault = fault
         await asyncio.sleep(3)
         target.fault = None
-        assert (await running).pair.decode.name == target.name
+        assert (await running).position.pair.decode.name == target.name
 
     simulate(scenario)
 
@@ -421,7 +421,7 @@ def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate, i
             world.backend._drained.add(source.name)
             world.cluster.apply_listing((), world.backend)
         source.cuts_next_event = True
-        assert (await running).pair.decode.name == source.name
+        assert (await running).position.pair.decode.name == source.name
         assert (count(world, "resumed"), world.list_blamed()) == (1, set())
 
     simulate(scenario)

@@ -49,7 +49,7 @@ def test_streams_wait_behind_a_full_batch_unless_a_timeout_is_set(options, num_t
 def test_request_waits_in_the_routers_queue_for_longer_than_the_idle_timeout():
     async def scenario(world):
         runs = await asyncio.gather(*(world.complete(f"a{number}", NUM_LONG_TOKENS) for number in range(3)))
-        assert max(each.ttft_seconds for each in runs) > 270
+        assert max(each.progress.ttft_seconds for each in runs) > 270
 
     run(scenario, max_requests=1, max_queue=2)
 

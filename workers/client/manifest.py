@@ -58,7 +58,10 @@ class Handle:
     outline: str = ""
 
     def __str__(self) -> str:
-        return json.dumps(asdict(self), separators=(",", ":"))
+        fields = asdict(self)
+        if not self.outline:
+            del fields["outline"]
+        return json.dumps(fields, separators=(",", ":"))
 
     @staticmethod
     def parse(text: str) -> Handle:

@@ -137,6 +137,7 @@ def scribbled_ring(world: Scene) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("plaintext")
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_invalid_peer_data_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:

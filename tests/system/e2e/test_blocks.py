@@ -107,7 +107,7 @@ def test_prompt_is_found_pinned_and_evicted_by_text_and_by_key(shared_cluster: C
     assert fates(blocks("explain", evicted), "decode-0") == [(0, 3, "found"), (3, 4, "evicted")]
     log = (shared_cluster.run_dir / "logs" / "decode-0-daemon.log").read_text()
     assert "kvferry.audit did=evict" in log
-    assert "by=ipv4:127.0.0.1:" in log
+    assert "by=kvferry-router@ipv4:127.0.0.1:" in log
 
 
 def test_blocks_migrate_command_copies_a_prompts_kv_to_another_node_given_the_prompt_text(

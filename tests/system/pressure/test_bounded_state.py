@@ -147,7 +147,7 @@ def test_cache_replay_keeps_only_the_segments_of_the_prompts_that_it_remembers()
 def test_sidecar_memory_stops_growing_once_its_bounded_histories_are_full(start_sidecar, monkeypatch):  # noqa: F811
     for name, value in {
         "kvstore.daemon.rpc.connector._MAX_HANDOFFS": 8,
-        "kvstore.daemon.handoff.outgoing._MAX_RECORDS": 8,
+        "kvstore.daemon.transfers.outgoing._MAX_RECORDS": 8,
         "kvstore.daemon.links.service._MAX_TRANSFERS": 2,
         "kvstore.daemon.pools.ledger._MAX_FAILURES": 2,
         "kvstore.daemon.pools.lookups._MAX_LOOKUPS": 8,

@@ -212,7 +212,7 @@ async def test_unreachable_data_port_fails_loads_and_is_named_until_it_opens(clu
 
     async def locate_elsewhere(self, address, method, *arguments):
         if method is api.LOCATE_CHANNEL:
-            return f"p@{closed}"
+            return f"p+{VERSION}@{closed}"
         return await call_rpc(self, address, method, *arguments)
 
     async def is_named():
@@ -356,19 +356,21 @@ async def test_requests_to_a_frozen_peer_fail_at_once_until_it_responds(monkeypa
     answers = asyncio.Queue()
     ours, frozen = socket.socketpair()
     ours_again, resumed = socket.socketpair()
-    sockets = {"before": ours, "after": ours_again}
+    before = f"p+{VERSION}@before"
+    after = f"p+{VERSION}@after"
+    sockets = {before: ours, after: ours_again}
     monkeypatch.setattr(peers.Peers, "call_rpc", lambda *_: locations.get())
     monkeypatch.setattr(peers, "_open_socket", lambda located: (sockets[located], None))
     caller = peers.Peers(None)
     async with asyncio.timeout(20), MockEnd(*await asyncio.open_unix_connection(sock=resumed), is_remote=True) as peer:
         with frozen, monkeypatch.context() as hurried:
             hurried.setattr("kvferry.transfer.exchange.channel._PING_SECONDS", 0.001)
-            locations.put_nowait("before")
+            locations.put_nowait(before)
             for name in ("in flight", "queued"):
                 caller.call(address, m.Request(name), TICKET, answers.put_nowait)
                 assert "frozen" in (await answers.get()).error.why
 
-        locations.put_nowait("after")
+        locations.put_nowait(after)
         decline = (await peer.receive())["request"]
         assert (decline["name"], decline["action"]) == ("queued", m.Action.DECLINE)
         caller.call(address, m.Request("later"), TICKET, answers.put_nowait)

@@ -58,6 +58,7 @@ class Proxy:
         sink.close()
 
 
+@pytest.mark.usefixtures("plaintext")
 @pytest.mark.parametrize("policy", ["shm", "tcp"])
 async def test_handoff_of_megabytes_of_kv_needs_only_kilobytes_of_control_traffic(tmp_path: FilePath, policy: str) -> None:
     directory_path = tmp_path / "directory.sock"

@@ -197,6 +197,7 @@ async def calls_that_are_none(world: Scene) -> None:
         world.wrong(Port.CONTROL, Refusal.UNKNOWN_METHOD)
 
 
+@pytest.mark.usefixtures("plaintext")
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_invalid_calls_do_no_harm_and_are_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:

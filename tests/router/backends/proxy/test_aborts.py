@@ -213,7 +213,7 @@ async def test_stream_whose_instance_ignores_the_abort_ends_with_an_error(fleet,
     await fleet.start_router()
     fleet.decode.num_lost_aborts = 100
     request = await fleet.hold_in_decode("mine", stream=True)
-    await eventually(lambda: fleet.list_runs()[0].response_id, "the client has output")
+    await eventually(lambda: fleet.list_runs()[0].stats.response_id, "the client has output")
     await fleet.abort("mine" if fleet.engine == "vllm" else "drawn")
     first, last = stream_events(await request)
     assert first["choices"][0]["text"] == "so far"

@@ -317,10 +317,8 @@ async def test_stateful_responses_api_request_is_sent_to_decode_only_after_prefi
         assert await router.counted('sequential_dispatches_total{why="stateful"}') == is_stateful
 
 
-@pytest.mark.parametrize(("error", "num_calls"), [(ProtocolError("a released engine"), 1), (StaleGrantError("declined"), 2)])
-async def test_router_falls_back_to_sequential_dispatch_if_it_cannot_learn_when_prefill_starts(
-    error: Exception, num_calls: int
-) -> None:
+@pytest.mark.parametrize("error", [ProtocolError("malformed"), StaleGrantError("declined")])
+async def test_router_falls_back_to_sequential_dispatch_if_it_cannot_learn_when_prefill_starts(error: Exception) -> None:
     calls = []
 
     async def await_start(transfer_id: str, _: object) -> None:
@@ -330,7 +328,7 @@ async def test_router_falls_back_to_sequential_dispatch_if_it_cannot_learn_when_
     async with concurrent_cluster(1, await_start=await_start) as router:
         for _ in range(2):
             assert await count_early(router, await queue_prefills(router, 2)) == 1
-        assert len(calls) == num_calls
+        assert len(calls) == 2
 
 
 async def test_client_disconnect_cancels_the_wait_for_its_prefill_to_start() -> None:

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, Reason
-from kvferry.transfer.exchange.channel import SOCKET_NAME
 from tests.workers.conftest import SPEC, random_kv, wait_until
 
 NUM_THREADS = 4
@@ -17,22 +16,11 @@ NUM_BLOCKS = 6
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("path", "without_channel"),
-    [
-        *(("shm", ()), ("tcp", (0, 1))),
-        *(pytest.param(*case, marks=pytest.mark.extended) for case in [("tcp", ()), ("shm", (0,)), ("tcp", (1,))]),
-    ],
-)
-def test_aborted_handoffs_leak_no_blocks_and_do_not_corrupt_concurrent_handoffs(
-    connect, start_sidecar, path, without_channel, caplog
-):
-    """A rank without a channel works as it does with a released sidecar."""
+@pytest.mark.parametrize("path", ["shm", "tcp"])
+def test_aborted_handoffs_leak_no_blocks_and_do_not_corrupt_concurrent_handoffs(connect, start_sidecar, path, caplog):
     sidecars = [start_sidecar(path=path, verify="full") for _ in range(2)]
     source = random_kv(NUM_THREADS * NUM_BLOCKS, 4)
     target = np.zeros_like(source)
-    for index in without_channel:
-        (sidecars[index].path / SOCKET_NAME).unlink()
     sender, receiver = caches = [
         connect(sidecar=sidecar).register(kv, staging_bytes=8 * SPEC.layout.block_bytes)
         for sidecar, kv in zip(sidecars, (source, target), strict=True)
