@@ -144,6 +144,7 @@ def check_drafts(folder, socket_dir):
     from tests.support.tiny_models import tiny_llama
 
     target, first, copy, second = (str(tiny_llama(folder / f"draft{index}", seed)) for index, seed in enumerate((0, 1, 1, 2)))
+    model = SimpleNamespace(**_TARGET, model_path=target)
     for name in "ab":
         (folder / name).mkdir()
         (folder / name / "pytorch_model.bin").write_text(name)
@@ -160,9 +161,8 @@ def check_drafts(folder, socket_dir):
         draft = {"algorithm": algorithm, "draft_model_path": path, "draft_kv_cache_dtype": dtype}
         draft |= {"draft_model_revision": None, "draft_model_quantization": None}
         with (
-            mock.patch.multiple(
-                "kvferry.workers.sglang.identity.weights", get_model=lambda: SimpleNamespace(**_TARGET, model_path=target)
-            ),
+            mock.patch("kvferry.workers.sglang.identity.weights.get_model", return_value=model),
+            mock.patch("kvferry.workers.sglang.compat.runtime.get_model", return_value=model),
             mock.patch("kvferry.workers.sglang.compat.runtime.read_model_dtype", return_value="bfloat16"),
             get_spec().override(**{f"speculative_{name}": value for name, value in draft.items()}),
             serve("latent with a draft", "layer_first", 1, socket_dir) as [rank],
