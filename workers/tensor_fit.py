@@ -1,17 +1,17 @@
 """Decides whether new weights replace every tensor of a model with one that fits.
 
 The engines accept missing tensors and load a part of a larger one, and then generate wrong text. The reference is the checkpoint
-from which the engine started.
+from which the engine started. They also skip names that they do not know, so only that checkpoint's names count.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from kvferry.workers.client.outline import TensorType
 from kvferry.workers.client.spec import get_dtype_name
 from kvferry.workers.loaded_files import find_consolidated, find_safetensors
 from kvferry.workers.models import read_json
+from kvferry.workers.tensor_names import Part, translate
 
 # The dtypes that a loader converts into each other, as safetensors and torch name them.
 _PLAIN_DTYPES = frozenset({"BF16", "F16", "F32", "F64", "bfloat16", "float16", "float32", "float64"})
@@ -32,17 +33,25 @@ _DRAFT_INPUT = re.compile(r"\.(eh_proj|enorm|nextn)\b")
 _ENCODER = re.compile(r"visual|vision|audio")  # It can have more layers than the language model.
 # What torch.compile, DDP, FSDP, activation checkpointing and PEFT add to names. SGLang skips such tensors, and reports success.
 _WRAPPER = re.compile(r"^module\.|\b(_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module|base_model|lora_A)\.")
+# A checkpoint of only the base model, such as BLOOM's, lacks the prefix that transformers adds when it saves the whole model.
+_BASE_LAYER = re.compile(r"(h|layers|decoder\.layers)\.\d")
+_BASE_PREFIX = re.compile(r"^(model|transformer)\.")
+_RANK_FILES = "model-*-part-*.safetensors"  # --load-format sharded_state has the engine's own parameters in these.
 _COMPUTED = "inv_freq"
 _HEAD = "lm_head.weight"
 
 
 @dataclass(frozen=True, slots=True)
 class ModelTensors:
-    """The tensors of a checkpoint by name, and what its configuration says about them."""
+    """The tensors of a checkpoint by name, and what its configuration says about them.
+
+    ``consolidated`` has the same weights in Mistral's format, if the checkpoint has both formats.
+    """
 
     tensors: Mapping[str, TensorType]
     num_layers: float = math.inf
     is_tied: bool = False
+    consolidated: Mapping[str, TensorType] = field(default_factory=dict)
 
     def is_needed(self, name: str) -> bool:
         """Trainers leave out the tensors that the engines compute themselves, or that only a drafter reads."""
@@ -52,6 +61,11 @@ class ModelTensors:
     def is_draft(self, name: str) -> bool:
         is_beyond_model = _find_layer(name) >= self.num_layers and not _ENCODER.search(name)
         return is_beyond_model or bool(_DRAFT.search(name))
+
+    def in_format_of(self, names: Collection[str]) -> ModelTensors:
+        """Return the model in Mistral's format if an update has that. vLLM reads both formats."""
+        is_consolidated = self.consolidated and all(name in names for name in self.consolidated)
+        return replace(self, tensors=self.consolidated) if is_consolidated else self
 
     def without_experts(self) -> ModelTensors:
         return replace(self, tensors={name: each for name, each in self.tensors.items() if ".experts." not in name})
@@ -72,19 +86,15 @@ def find_misfit(model: ModelTensors, update: ModelTensors) -> str:
     if not model.tensors and model.num_layers < math.inf:  # Only the configuration is known.
         missing = set(range(int(model.num_layers))).difference(map(_find_layer, update.tensors))
         return f"it lacks layer {min(missing)}" if missing else ""
-    surplus = Counter[int]()
-    for name, tensor in update.tensors.items():
-        if model.is_needed(name):
-            surplus[_find_layer(name)] += math.prod(tensor.shape)
-    needed = {name: tensor for name, tensor in model.tensors.items() if model.is_needed(name)}
-    for name, tensor in needed.items():
-        surplus[_find_layer(name)] -= math.prod(tensor.shape)
-    for name, expected in needed.items():
-        found = update.tensors.get(name)
-        # Loaders accept several spellings, such as fused experts, so another name counts if the layer is no smaller.
-        if found is None and surplus[_find_layer(name)] < 0:
-            return f"it lacks the tensor {name!r}"
-        if found is not None and not _fits(found, expected):
+    tensors = update.tensors
+    if any(map(_BASE_LAYER.match, model.tensors)):
+        tensors = {_BASE_PREFIX.sub("", name): tensor for name, tensor in tensors.items()} | dict(tensors)
+    for name in filter(model.is_needed, model.tensors):
+        expected = model.tensors[name]
+        found = tensors.get(name)
+        if found is None:
+            return _describe_lack(model, name, update.tensors.keys())
+        if not _fits(found, expected):
             return f"its tensor {name!r} is {_describe(found)}, but the model's is {_describe(expected)}"
     return ""
 
@@ -92,6 +102,17 @@ def find_misfit(model: ModelTensors, update: ModelTensors) -> str:
 def find_tensor_misfit(model: ModelTensors, tensors: Mapping[str, TensorType]) -> str:
     """Like :func:`find_misfit`, for tensors that come without a configuration."""
     return find_misfit(model, ModelTensors(tensors, is_tied=model.is_tied))
+
+
+def translate_state_dict(model: ModelTensors, tensors: Mapping[str, TensorType]) -> tuple[dict[str, list[Part]], str]:
+    """Return what an engine loads from each tensor of a state dict, and why that does not replace ``model``, or "".
+
+    Tensors that do not replace it keep their names, because they may be a drafter's.
+    """
+    parts = translate(model.tensors.keys(), tensors)
+    translated = {part.name: part.type for part in chain.from_iterable(parts.values())}
+    misfit = find_tensor_misfit(model, translated)
+    return translate((), tensors) if misfit else parts, misfit
 
 
 def is_examined(checkpoint: str) -> bool:
@@ -113,18 +134,35 @@ def stream_fitting(model: ModelTensors, weights: Iterable[tuple[str, Any]]) -> I
         raise LayoutMismatchError("the checkpoint does not replace the model's weights", why=misfit)
 
 
-def require_fit(directory: Path, weights: Mapping[str, Any]) -> None:
-    """Raise LayoutMismatchError unless a published state dict can replace the checkpoint in ``directory``."""
+def plan_load(model: ModelTensors, weights: Mapping[str, Any], *, must_be_whole: bool) -> dict[str, list[Part]]:
+    """Return what an engine loads from each published tensor.
+
+    Raises:
+        LayoutMismatchError: They must be whole, and do not replace ``model``.
+    """
     tensors = {name: get_type(each) for name, each in weights.items()}
-    if misfit := find_tensor_misfit(read_model(directory), tensors):
+    parts, misfit = translate_state_dict(model, tensors)
+    if misfit and must_be_whole:
         raise LayoutMismatchError("the published state dict does not replace the model's weights", why=misfit)
+    return parts
+
+
+def copy_parts(weights: Mapping[str, Any], parts: Mapping[str, list[Part]]) -> Iterator[tuple[str, Any]]:
+    """Yield named copies, because a loader may modify or keep a tensor while the sidecar serves the same memory to peers."""
+    import torch
+
+    for name, tensor_parts in parts.items():
+        tensor = torch.as_tensor(weights[name])
+        for part in tensor_parts:
+            yield part.name, tensor[part.index].clone()
 
 
 @lru_cache(1)
 def read_model(directory: Path) -> ModelTensors:
     """Return the tensors from which an engine started. There are none if it has no such files, or they have been removed."""
     try:
-        return read_checkpoint(directory)
+        model = read_checkpoint(directory)
+        return replace(model, tensors={}) if any(directory.glob(_RANK_FILES)) else model
     except (ModelFilesError, OSError, SafetensorError):
         return ModelTensors({})
 
@@ -132,16 +170,32 @@ def read_model(directory: Path) -> ModelTensors:
 def read_checkpoint(directory: Path, *, is_tied: bool = False) -> ModelTensors:
     """Read the headers of a checkpoint's safetensors files. ``is_tied`` applies unless its config.json says otherwise."""
     shards = [each for each in find_safetensors(directory) if each.is_file()]
-    consolidated = find_consolidated(directory)
+    consolidated_files = find_consolidated(directory)
+    tensors = _read_headers(each for each in shards if each not in consolidated_files)
+    consolidated = _read_headers(consolidated_files)
+    config: dict[str, Any] = read_json(directory, "config.json") if (directory / "config.json").is_file() else {}
+    config |= config.get("text_config") or {}
+    num_layers = config.get("num_hidden_layers") or math.inf
+    is_tied = config.get("tie_word_embeddings", is_tied)
+    return ModelTensors(tensors or consolidated, num_layers, is_tied, consolidated)
+
+
+def _read_headers(paths: Iterable[Path]) -> dict[str, TensorType]:
     tensors = {}
-    for path in [each for each in shards if each not in consolidated] or consolidated:
+    for path in paths:
         with safe_open(path, framework="numpy") as file:
             for name in file.keys():  # noqa: SIM118 - the file is not iterable
                 tensor = file.get_slice(name)
                 tensors[name] = TensorType(tensor.get_dtype(), tuple(tensor.get_shape()))
-    config: dict[str, Any] = read_json(directory, "config.json") if (directory / "config.json").is_file() else {}
-    config |= config.get("text_config") or {}
-    return ModelTensors(tensors, config.get("num_hidden_layers") or math.inf, config.get("tie_word_embeddings", is_tied))
+    return tensors
+
+
+def _describe_lack(model: ModelTensors, name: str, names: Collection[str]) -> str:
+    layer = _find_layer(name)
+    for other in names:
+        if other not in model.tensors and model.is_needed(other) and _find_layer(other) == layer:
+            return f"it lacks the tensor {name!r}, and has others such as {other!r}. Use the names in the first checkpoint"
+    return f"it lacks the tensor {name!r}"
 
 
 def _find_foreign(model: ModelTensors, names: Collection[str]) -> str:

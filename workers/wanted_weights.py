@@ -17,7 +17,7 @@ from kvferry.workers.client.outline import decode_outline
 from kvferry.workers.loaded_files import find_consolidated, find_directory, find_safetensors
 from kvferry.workers.models import hash_weight_files
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
-from kvferry.workers.tensor_fit import find_misfit, find_tensor_misfit, is_examined, read_checkpoint, read_model
+from kvferry.workers.tensor_fit import find_misfit, is_examined, read_checkpoint, read_model, translate_state_dict
 from kvferry.workers.withdrawal.middleware import is_signed
 
 
@@ -25,13 +25,17 @@ class WantedWeightsMiddleware:
     """Serves :mod:`kvferry.common.protocol.wanted_weights`. Each API server has its own copy, which routers keep current.
 
     ``model`` is the checkpoint from which the engine started. If its files are on this host, later ones must replace its tensors.
+    With ``reads_both_formats``, they may be in Mistral's format instead of Hugging Face's.
     """
 
-    def __init__(self, app: App, model: str = "") -> None:
+    def __init__(self, app: App, model: str = "", *, reads_both_formats: bool = False) -> None:
         self._app = app
         self._model = model
+        self._reads_both_formats = reads_both_formats
         self._copy = Copy()
         self._origin = ""
+        if model:  # Its files may be removed before the first update, and read_model remembers them.
+            read_model(find_directory(model, None))
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         path = scope["path"] if scope["type"] == "http" else ""
@@ -54,11 +58,14 @@ class WantedWeightsMiddleware:
             return
         if query.copy.revision > self._copy.revision:
             self._copy = query.copy
-        digest, problem = await asyncio.to_thread(_examine, query.checkpoint, self._model) if query.checkpoint else ("", "")
+        digest, problem = await asyncio.to_thread(self._examine_checkpoint, query.checkpoint) if query.checkpoint else ("", "")
         if query.handle:
             problem = await asyncio.to_thread(_examine_handle, query.handle, self._model)
         origin = "" if query.checkpoint is None else await asyncio.to_thread(self._hash_origin)
         await respond(send, 200, msgspec.json.encode(Reply(self._copy, digest, problem, origin)))
+
+    def _examine_checkpoint(self, checkpoint: str) -> tuple[str, str]:
+        return _examine(checkpoint, self._model, reads_both_formats=self._reads_both_formats)
 
     def _hash_origin(self) -> str:
         if self._model and not self._origin:
@@ -82,7 +89,7 @@ class RequiredWeightsMiddleware:
             await self._app(scope, receive, send)
 
 
-def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
+def _examine(checkpoint: str, model: str = "", *, reads_both_formats: bool = False) -> tuple[str, str]:
     """Return a checkpoint's digest, and why it cannot be loaded. Both are empty for one that only the engine can examine."""
     directory = Path(checkpoint)
     try:
@@ -91,7 +98,7 @@ def _examine(checkpoint: str, model: str = "") -> tuple[str, str]:
             return "", "it is not a directory" if is_local else ""
         if is_examined(checkpoint):
             digest = hash_weight_files(_list_candidates(directory))
-            misfit = _find_misfit(directory, model) if model else ""
+            misfit = _find_misfit(directory, model, reads_both_formats=reads_both_formats) if model else ""
             return "" if misfit else digest, misfit
         has_other_format = any(each.suffix in (".bin", ".gguf", ".pt", ".pth", ".tensors") for each in directory.iterdir())
         return "", "" if has_other_format else "it has no weight files"
@@ -107,14 +114,18 @@ def _examine_handle(handle: str, model: str) -> str:
         outline = Handle.parse(handle).outline
         if not (outline and model):
             return ""
-        return find_tensor_misfit(read_model(find_directory(model, None)), decode_outline(outline))
+        _, misfit = translate_state_dict(read_model(find_directory(model, None)), decode_outline(outline))
+        return misfit
     except InvalidRequestError:
         return "it is not a string that publish_weights has returned"
 
 
-def _find_misfit(checkpoint: Path, model: str) -> str:
+def _find_misfit(checkpoint: Path, model: str, *, reads_both_formats: bool) -> str:
     expected = read_model(find_directory(model, None))
-    return find_misfit(expected, read_checkpoint(checkpoint, is_tied=expected.is_tied))
+    update = read_checkpoint(checkpoint, is_tied=expected.is_tied)
+    if reads_both_formats:
+        expected = expected.in_format_of(update.tensors.keys())
+    return find_misfit(expected, update)
 
 
 def _list_candidates(directory: Path) -> list[Path]:

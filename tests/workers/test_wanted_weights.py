@@ -60,7 +60,7 @@ UNFUSED = dict.fromkeys(["model.layers.0.experts.0.weight", "model.layers.0.expe
         ({}, ""),
         ({"model.layers.1.mlp.weight": matrix(dtype=np.float16)}, ""),
         (dict.fromkeys(["model.layers.1.rotary_emb.inv_freq", "model.layers.2.eh_proj.weight", "mtp.fc.weight"]), ""),
-        (UNFUSED | {"model.layers.0.experts.fused": matrix(4)}, ""),
+        (UNFUSED | {"model.layers.0.experts.fused": matrix(4)}, "it lacks the tensor 'model.layers.0.experts."),
         (UNFUSED | {"model.layers.0.experts.fused": matrix(2)}, "it lacks the tensor 'model.layers.0.experts."),
         ({"model.layers.1.mlp.weight": None}, "it lacks the tensor 'model.layers.1.mlp.weight'"),
         ({"model.layers.3.mlp.weight": matrix()}, "its tensor 'model.layers.3.mlp.weight' is in a layer that the model lacks"),

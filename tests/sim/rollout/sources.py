@@ -38,7 +38,7 @@ def read_weights(checkpoint="", handle=""):
 def serving_files(training):
     """Let the plug-in's checks read these checkpoints."""
 
-    def examine(checkpoint, _model=""):
+    def examine(checkpoint, _model="", **_):
         if not checkpoint.startswith("/"):
             return "", ""
         weights = read_weights(checkpoint)

@@ -300,7 +300,7 @@ WEIGHT_STATUS = list_names("to report unidentified weights", {"runtime_context:"
 TARGET_UPDATES = list_names(
     "to check a router's checkpoint, and to keep it from a separate drafter",
     {
-        WEIGHT_UPDATER: "model_config update_weights_from_disk load_weights_from_distributed(named_tensors)",
+        WEIGHT_UPDATER: "model_config get_model update_weights_from_disk load_weights_from_distributed(named_tensors)",
         WEIGHT_MANAGER: "update_weights_from_disk(recv_req) tp_worker",
         "configs.model_config:ModelConfig.": "is_draft_model model_path",
         "managers.io_struct:UpdateWeightFromDiskReqInput.": "manifest model_path",

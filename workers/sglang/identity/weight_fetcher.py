@@ -9,13 +9,14 @@ from typing import Any
 
 import torch
 
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import LayoutMismatchError, PeerUnavailableError
 from kvferry.workers.client import Client, Weights
-from kvferry.workers.loaded_files import find_directory
-from kvferry.workers.sglang.compat.runtime import get_local_rank, get_model, get_parallel
+from kvferry.workers.sglang.compat.first_checkpoint import read_first_checkpoint
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
-from kvferry.workers.tensor_fit import require_fit
+from kvferry.workers.tensor_fit import copy_parts, plan_load
+from kvferry.workers.tensor_names import Part
 
 _DEFAULT_SECONDS = 600.0
 
@@ -27,17 +28,16 @@ class _NamedTensors:
     they replace the target model's weights, and a separate drafter must not load them.
     """
 
-    def __init__(self, weights: Weights, *, is_whole_target: bool) -> None:
+    def __init__(self, weights: Weights, parts: Mapping[str, list[Part]], *, is_whole_target: bool) -> None:
         self.is_whole_target = is_whole_target
         self._weights = weights
+        self._parts = parts
 
     def __len__(self) -> int:
-        return len(self._weights)
+        return sum(map(len, self._parts.values()))
 
     def __iter__(self) -> Iterator[tuple[str, torch.Tensor]]:
-        for name, tensor in self._weights.items():
-            # Yield a copy, because SGLang's weight loader may modify or keep the tensor.
-            yield name, torch.as_tensor(tensor).clone()
+        return copy_parts(self._weights, self._parts)
 
 
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
@@ -69,10 +69,14 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     previous.close()
     state[BACKEND] = client, (stack := ExitStack())
     weights = stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout")))
-    tensors = _NamedTensors(weights, is_whole_target=bool(payload.get("must_be_whole")))
+    must_be_whole = bool(payload.get("must_be_whole"))
+    try:
+        parts = plan_load(read_first_checkpoint(), weights, must_be_whole=must_be_whole)
+    except LayoutMismatchError:
+        stack.close()
+        raise
+    tensors = _NamedTensors(weights, parts, is_whole_target=must_be_whole)
     weakref.finalize(tensors, stack.close)
-    if tensors.is_whole_target:
-        require_fit(find_directory(get_model().model_path, get_model().revision), weights)
     for role, runner in context.runners:
         # Refuse weights with a separate lm_head if the model ties lm_head to its input embeddings. A draft model needs no such
         # check, because it uses the target model's lm_head.

@@ -146,6 +146,7 @@ class WeightWatcher(RankWeights):
             self._worker.reload_weights(weights_path=checkpoint)
         finally:
             self._loaded_types = None
+        model = model.in_format_of(loaded.keys())
         if self._engine.parallel_config.enable_expert_parallel:  # The loader may skip the experts of other ranks.
             model = model.without_experts()
         if loaded and (misfit := find_tensor_misfit(model, loaded)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -10,8 +9,8 @@ from typing import Any
 import torch
 
 from kvferry.errors import KvferryError
-from kvferry.workers.client import Client, Weights
-from kvferry.workers.tensor_fit import read_model, require_fit
+from kvferry.workers.client import Client
+from kvferry.workers.tensor_fit import copy_parts, plan_load, read_model
 from kvferry.workers.vllm.compat.draft_reload import NamedTensors, WeightsWithDraft, reload_drafter_with_target
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 
@@ -20,6 +19,7 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
     """Add the RPC ``kvferry_fetch_weights`` to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
     # The kvferry client is kept between weight updates, because mapping the sidecar's shared memory is slow.
     clients: list[Client] = []
+    model = read_model(model_dir)  # Its files may be removed before the first update.
 
     def fetch_weights(handle: str, timeout: float | str = 600.0, *, must_be_whole: bool = False) -> dict[str, str]:
         """Load the weights that a trainer has published as ``handle``, and take their version as the engine's weight version.
@@ -38,28 +38,22 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
             try:
                 weights = stack.enter_context(clients[0].open_weights(handle, timeout=float(timeout)))
                 weights.check_tying(worker.get_model())
-                if must_be_whole:
-                    require_fit(model_dir, weights)
+                parts = plan_load(model, weights, must_be_whole=must_be_whole)
             except (KvferryError, ValueError) as error:
                 _count_failed_ranks(has_failed=True)
                 return {"error": str(error)}
             if num_failed := _count_failed_ranks(has_failed=False):
                 return {"error": f"{num_failed} other ranks could not fetch the weights {weights.version}"}
-            tensors: NamedTensors = _copy_each(weights, weights)
-            if draft_names := read_model(model_dir).select_for_drafter(weights.keys()):
-                tensors = WeightsWithDraft(tensors, _copy_each(weights, draft_names))
+            tensors: NamedTensors = copy_parts(weights, parts)
+            if draft_names := model.select_for_drafter(weights.keys()):
+                draft_parts = {name: parts[name] for name in draft_names}
+                tensors = WeightsWithDraft(tensors, copy_parts(weights, draft_parts))
             worker.reload_weights(weights_iterator=tensors)
             worker.kvferry_set_weight_version(weights.version)
             return {"handle": weights.handle}
 
     worker.kvferry_fetch_weights = fetch_weights
     reload_drafter_with_target(worker)
-
-
-def _copy_each(weights: Weights, names: Iterable[str]) -> NamedTensors:
-    """Yield copies, because vLLM's loaders may modify or keep a tensor while the sidecar serves the same memory to peers."""
-    for name in names:
-        yield name, torch.as_tensor(weights[name]).clone()
 
 
 def _count_failed_ranks(*, has_failed: bool) -> int:

@@ -52,7 +52,8 @@ def start_adapter_receipts(context: ServerContext) -> None:
 
 
 def start_wanted_weights(context: ServerContext) -> None:
-    context.app = WantedWeightsMiddleware(context.app, context.engine_client.vllm_config.model_config.model)
+    engine = context.engine_client.vllm_config
+    context.app = WantedWeightsMiddleware(context.app, engine.model_config.model, reads_both_formats=True)
 
 
 def start_batch_size(context: ServerContext) -> None:
