@@ -10,15 +10,19 @@ from urllib.parse import unquote
 import msgspec
 from safetensors import SafetensorError
 
+from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.wanted_weights import PATH, REQUIRED_HEADER, REVISION_HEADER, Copy, Query, Reply
 from kvferry.errors import InvalidRequestError, ModelFilesError
 from kvferry.workers.client.manifest import Handle
 from kvferry.workers.client.outline import decode_outline
-from kvferry.workers.loaded_files import find_consolidated, find_directory, find_safetensors
+from kvferry.workers.file_digests import hash_files
+from kvferry.workers.loaded_files import find_consolidated, find_directory, find_pickles, find_safetensors
 from kvferry.workers.models import hash_weight_files
 from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
 from kvferry.workers.tensor_fit import find_misfit, is_examined, read_checkpoint, read_model, translate_state_dict
 from kvferry.workers.withdrawal.middleware import is_signed
+
+_OTHER_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".tensors")
 
 
 class WantedWeightsMiddleware:
@@ -90,7 +94,7 @@ class RequiredWeightsMiddleware:
 
 
 def _examine(checkpoint: str, model: str = "", *, reads_both_formats: bool = False) -> tuple[str, str]:
-    """Return a checkpoint's digest, and why it cannot be loaded. Both are empty for one that only the engine can examine."""
+    """Return a checkpoint's digest, and why it cannot be loaded. Both are empty for one that is not on this host."""
     directory = Path(checkpoint)
     try:
         if not directory.is_dir():
@@ -100,8 +104,10 @@ def _examine(checkpoint: str, model: str = "", *, reads_both_formats: bool = Fal
             digest = hash_weight_files(_list_candidates(directory))
             misfit = _find_misfit(directory, model, reads_both_formats=reads_both_formats) if model else ""
             return "" if misfit else digest, misfit
-        has_other_format = any(each.suffix in (".bin", ".gguf", ".pt", ".pth", ".tensors") for each in directory.iterdir())
-        return "", "" if has_other_format else "it has no weight files"
+        others = sorted(each for each in directory.iterdir() if each.suffix in _OTHER_SUFFIXES)
+        if not others:
+            return "", "it has no weight files"
+        return hash_values(hash_files(find_pickles(directory, "auto") or others)), ""
     except ModelFilesError as error:
         return "", error.why or error.what
     except (OSError, SafetensorError, ValueError) as error:

@@ -16,6 +16,7 @@ from kvferry.router.admin.control.plane import ControlPlane
 from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.weights.orders import WeightOrders
 from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder, choose_fallback, extend_known
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
@@ -145,13 +146,23 @@ async def _draft_order(
         fallback=choose_fallback(model, previous, {each.weight_name for each in monitors}) if has_source else None,
         known=extend_known(previous, {digest, *origins} if origins else ()),
     )
-    has_changed = previous and previous.version == version and digest and previous.digest not in ("", digest)
-    if has_changed or backend.weights.has_named_others(order):
-        why = "instances and stores share the KV of one version"
-        raise InvalidRequestError(f"version: {version!r} already names other weights", why=why, hint="Choose a new one.")
-    if previous and previous.version != version and any(each.weight_name == previous.version for each in monitors):
+    if previous:
         backend.weights.retire(previous)
+    if order.source:
+        _require_own_name(backend.weights, order, monitors)
     return order
+
+
+def _require_own_name(orders: WeightOrders, order: WeightOrder, monitors: Sequence[ProxyMonitor]) -> None:
+    """Raise InvalidRequestError if an order's version may stand for other weights. No instance that has it would load these."""
+    why = "instances and stores share the KV of one version"
+    hint = "Choose a new one."
+    if orders.has_named_others(order):
+        raise InvalidRequestError(f"version: {order.version!r} already names other weights", why=why, hint=hint)
+    is_loaded = any(each.weight_name == order.version for each in monitors)
+    if is_loaded and not orders.has_ordered(order):
+        what = f"version: {order.version!r} already names weights that the routers have not loaded from there"
+        raise InvalidRequestError(what, why=why, hint=hint)
 
 
 def _can_serve(backend: ProxyBackend[Any], version: str, monitors: Sequence[ProxyMonitor]) -> bool:

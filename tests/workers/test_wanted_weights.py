@@ -29,6 +29,15 @@ def test_shards_beside_an_earlier_model_safetensors_are_examined(tmp_path):
     assert len(digests) == 4
 
 
+def test_pickled_checkpoint_has_a_digest_of_its_weights_alone(tmp_path):
+    (tmp_path / "pytorch_model.bin").write_bytes(b"first")
+    first = _examine(str(tmp_path))
+    (tmp_path / "optimizer.pt").write_bytes(b"state")
+    assert _examine(str(tmp_path)) == first
+    (tmp_path / "pytorch_model.bin").write_bytes(b"second")
+    assert _examine(str(tmp_path)) != first
+
+
 def save(directory, tensors, **config):
     directory.mkdir()
     save_file(tensors, directory / "model.safetensors")

@@ -36,6 +36,7 @@ _MAX_FAILURES = 4096
 _MAX_RETIRED = 16384
 _RETIRED_SECONDS = 30 * DAY
 _COPY_SECONDS = 5.0
+_ABANDONED = "abandoned"
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -98,13 +99,24 @@ class WeightOrders:
 
     def retire(self, order: WeightOrder) -> None:
         """Remember which weights an order's version named, because stores keep their KV under that name."""
-        if order.source:
-            self._retired.put(hash_values(order.model, order.version), hash_values(order.source))
+        for each in (order.fallback, order):  # Another router, which shares no directory, may have replaced the fallback.
+            if each and each.source:
+                self._retired.put(hash_values(each.model, each.version), hash_values(each.source))
 
     def has_named_others(self, order: WeightOrder) -> bool:
         """Return whether an earlier order has given this version's name to weights from another source."""
         earlier = self._retired.get(hash_values(order.model, order.version))
         return bool(order.source) and earlier not in (None, hash_values(order.source))
+
+    def abandon(self, order: WeightOrder) -> None:
+        """Remember an order that has failed everywhere. Its version stays free, unless a load that has timed out still ends."""
+        self._retired.put(hash_values(order.model, order.version, _ABANDONED), hash_values(order.source))
+
+    def has_ordered(self, order: WeightOrder) -> bool:
+        """Return whether an earlier order had the same version and source."""
+        retired = self._retired.get(hash_values(order.model, order.version))
+        abandoned = self._retired.get(hash_values(order.model, order.version, _ABANDONED))
+        return hash_values(order.source) in (retired, abandoned)
 
     def draw_stamp(self, model: str) -> int:
         """Return the stamp of a new order."""

@@ -133,7 +133,7 @@ def explain_lack(order: WeightOrder, loaded: str, failure: str, *, is_paused: bo
     if failure:
         need = f"The routers retry its update, which has failed: {failure}"
     elif not order.is_replayable:
-        need = "Send it that update, or run `kvferry weights` with --checkpoint so that the routers can."
+        need = "Send it that update, or run `kvferry weights` with a new version and --checkpoint so that the routers can."
     elif is_paused and order.is_done:
         need = "The routers update it once it is resumed."
     else:

@@ -111,6 +111,7 @@ class WeightUpdater:
         has_failed = any(self._orders.get_failure(order, each.client.name) for each in monitors)
         if order.fallback is None or not has_failed or any(each.weight_name == order.version for each in monitors):
             return None
+        self._orders.abandon(order)
         # With the lowest stamp that will do, it cannot replace a later call of which this router does not know yet.
         restored = replace(order.fallback, stamp=order.next_stamp)
         await self.issue(restored)

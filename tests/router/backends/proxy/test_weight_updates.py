@@ -209,6 +209,43 @@ async def test_name_of_an_earlier_version_is_accepted_only_for_its_own_weights(f
     assert await fleet.generate(2) == {1}
 
 
+@only_vllm
+async def test_wanted_version_is_accepted_only_for_its_own_weights(fleet):
+    await fleet.start()
+    await fleet.update(1)
+    others = ({"checkpoint": fleet.save(2)}, {"checkpoint": "hub/name"}, {"handle": describe_handle("step-1", "weight")})
+    for _ in range(2):
+        for source in others:
+            assert (await fleet.call(version="step-1", **source)).status_code == 400
+        assert (await fleet.call(version="step-1")).status_code == 200  # This order has no checkpoint.
+    assert (await fleet.update(1)).status_code == 200
+    await fleet.restart("d")
+    await fleet.wait_for(1)
+
+
+@only_vllm
+async def test_version_that_a_trainer_has_loaded_is_not_given_to_a_checkpoint(fleet):
+    await fleet.start()
+    fleet.servers["d"].version = "step-1"
+    assert (await fleet.update(1)).status_code == 400
+    assert not any(server.calls for server in fleet.servers.values())
+
+
+@only_vllm
+async def test_failed_version_is_free_unless_its_load_has_ended_late(fleet):
+    await fleet.start()
+    for server in fleet.servers.values():
+        server.load_error = "timed out"
+    for step in (1, 2):
+        assert (await fleet.call(version="late", checkpoint=fleet.save(step))).status_code >= 500
+    for server in fleet.servers.values():
+        server.load_error = ""
+    await fleet.servers["d"].load(fleet.save(2), "late")
+    assert (await fleet.call(version="late", checkpoint=fleet.save(1))).status_code == 400
+    assert (await fleet.call(version="late", checkpoint=fleet.save(2))).status_code == 200
+    await fleet.wait_for(2)
+
+
 async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
     await fleet.start()
     await fleet.update(1)
