@@ -17,7 +17,7 @@ from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.orders import WeightOrders
-from kvferry.router.backends.proxy.weights.plan import InFlight, WeightOrder, choose_fallback, extend_known
+from kvferry.router.backends.proxy.weights.plan import RECOVERY, InFlight, WeightOrder, choose_fallback, extend_known
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
@@ -85,13 +85,16 @@ class WeightUpdates:
         order = await _draft_order(backend, model, request, monitors)
         await backend.weight_updater.issue(order, partial(setattr, operation, "summary"))
         _describe_outcome(backend, order, operation)
+        hint = "Remove the cause, and repeat the call."
         # If no instance could load the weights, they are probably unusable, so the instances that are intact go back to work.
         if operation.error and (restored := await backend.weight_updater.roll_back(order)):
             operation.summary = f"no instance has {order.version}, so {restored.version or 'any version'} serves again"
+            if stranded := _list_stranded(backend, restored):
+                _describe_stranded(backend, order, restored, stranded, operation)
+                hint = f"Not all instances serve again. {RECOVERY}"
         if self._peers.has_any():  # The caller's next request may reach another router.
             await asyncio.sleep(SPREAD_SECONDS)
         if operation.error:
-            hint = "Remove the cause, and repeat the call."
             why = operation.results[0].error if operation.results else ""
             raise PeerUnavailableError(operation.error, why=why, hint=hint)
 
@@ -222,3 +225,30 @@ def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation:
     operation.summary = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
     if not order.version:
         operation.summary = f"any weights may serve {order.model}"
+
+
+def _list_stranded(backend: ProxyBackend[Any], restored: WeightOrder) -> list[ProxyMonitor]:
+    """Return the instances that a rollback has not returned to service."""
+    stranded = []
+    for monitor in backend.weights.list_instances(restored.model):
+        name = monitor.client.name
+        if not monitor.is_responding or backend.registry.is_engine_paused(name) or name in backend.registry.outdated:
+            stranded.append(monitor)
+    return stranded
+
+
+def _describe_stranded(
+    backend: ProxyBackend[Any],
+    failed: WeightOrder,
+    restored: WeightOrder,
+    stranded: Sequence[ProxyMonitor],
+    operation: pb.Operation,
+) -> None:
+    num_instances = len(backend.weights.list_instances(restored.model))
+    verb = "is" if len(stranded) == 1 else "are"
+    share = f"{len(stranded)} of {format_count(num_instances, 'instance')}"
+    operation.summary = f"no instance has {failed.version}, and {share} {verb} out of service"
+    for monitor in stranded:
+        if failure := backend.weights.get_failure(restored, monitor.client.name):
+            operation.notes.append(f"{monitor.instance.label} cannot go back to its previous weights: {redact(failure)}")
+    operation.notes.append(RECOVERY)

@@ -43,6 +43,7 @@ class UpdatableEngine:
         calls: The pauses, loads and resumes that it has received.
         gate: A load waits for this event.
         load_error: If set, a load fails with it and changes nothing.
+        is_damaged_by_failure: A failed load leaves vLLM with unknown weights instead.
     """
 
     def __init__(self, engine, role, kept):
@@ -54,6 +55,7 @@ class UpdatableEngine:
         self.gate = asyncio.Event()
         self.gate.set()
         self.load_error = ""
+        self.is_damaged_by_failure = False
         self.is_down = False
         self.url = ""
         self.restart()
@@ -63,6 +65,7 @@ class UpdatableEngine:
         self.version = ""
         self.is_paused = False
         self.is_asleep = False
+        self.is_damaged = False
         self._middleware = WantedWeightsMiddleware(
             ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint
         )
@@ -91,6 +94,8 @@ class UpdatableEngine:
             return web.Response(status=503 if self.is_paused else 200, headers=headers | {FEATURES_HEADER: Feature.SAMPLES})
         version = f"version:{self.version}" if self.version else CHECKPOINT_VERSION
         status = WeightStatus(version, checkpoint="" if self.version else f"{self.content:04x}")
+        if self.is_damaged:
+            status = WeightStatus()
         return web.Response(headers=headers | {WEIGHTS_HEADER: status.encode()})
 
     async def _control(self, request):
@@ -121,7 +126,9 @@ class UpdatableEngine:
         self.calls.append("load")
         await self.gate.wait()
         if self.load_error:
+            self.is_damaged = self.is_damaged_by_failure
             raise RuntimeError(self.load_error)
+        self.is_damaged = False
         self.content = _read_content(path)
         self.version = version
 

@@ -23,7 +23,7 @@ from kvferry.common.protocol.withdrawals import SIGNATURE_HEADER, sign_order
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.calls import MAX_CALL_SECONDS
-from kvferry.router.backends.proxy.weights.plan import WeightOrder, explain_lack
+from kvferry.router.backends.proxy.weights.plan import RECOVERY, WeightOrder, explain_lack
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL
 from kvferry.router.fleet.lag import running_timeout
@@ -223,6 +223,8 @@ class WeightOrders:
             may_lack = ANY_MODEL in monitor.instance.models and any(each.version for each in self.list_all())
             return "it has not reported its model, for which a version may be wanted" if may_lack else ""
         is_held = monitor.client.tag in order.held
+        if is_held and not (order.version or monitor.weight_name) and self._registry.is_engine_paused(name):
+            return f"an unfinished update has left it paused, with unknown weights. {RECOVERY}"
         if order.allows(monitor.weight_name):
             return f"the routers are updating it to {order.version!r}" if is_held and not order.is_done else ""
         is_paused = self._registry.is_engine_paused(name) and not is_held

@@ -14,6 +14,12 @@ from kvferry.types import Role
 _MAX_UNSEEN_EDITS = 10_000  # As a stamp, this is 10 ms.
 _MAX_KNOWN = 64
 
+RECOVERY = (
+    "Load usable weights with `kvferry weights VERSION --checkpoint DIR`, or run `kvferry weights --clear` and restart what "
+    "stays paused."
+)
+"""How to return an instance to service if a failed update has left it without weights that the routers can restore."""
+
 
 class InFlight(StrEnum):
     """What an update does to running requests. The values are those of the admin API and of vLLM's ``/pause``."""

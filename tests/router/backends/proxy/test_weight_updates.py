@@ -12,7 +12,7 @@ from kvferry.config import Engine
 from kvferry.config.tools import WeightsConfig
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.api.auth import StateKeys
-from kvferry.router.backends.proxy.weights.plan import Standing, WeightOrder, choose_batch
+from kvferry.router.backends.proxy.weights.plan import RECOVERY, Standing, WeightOrder, choose_batch
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
@@ -68,6 +68,10 @@ class Fleet:
 
     async def update(self, step, **fields):
         return await self.call(version=f"step-{step}", checkpoint=self.save(step), **fields)
+
+    async def run_command(self, **options):
+        config = WeightsConfig(router=str(self.router.http.base_url), admin_key="operator", **options)
+        return await asyncio.to_thread(weights_command.run, config)
 
     async def generate(self, count=1, router=None):
         """Return the weights that have run any of these requests."""
@@ -262,6 +266,33 @@ async def test_unusable_weights_leave_the_fleet_serving_its_version(fleet):
     assert await fleet.generate(2) == {1}
 
 
+@only_vllm
+@pytest.mark.parametrize("previous", ["intact", "none", "deleted"])
+async def test_failed_update_reports_whether_the_instances_serve_again(fleet, capsys, previous):
+    await fleet.start()
+    if previous != "none":
+        await fleet.update(1)
+    if previous == "deleted":
+        shutil.rmtree(fleet.directory / "step-1")
+    for server in fleet.servers.values():
+        server.load_error = "out of memory"
+        server.is_damaged_by_failure = previous != "intact"
+    assert await fleet.run_command(version="step-2", checkpoint=fleet.save(2)) == 1
+    output = capsys.readouterr().out
+    if previous == "intact":
+        assert "step-1 serves again" in output
+        return
+    assert "serves again" not in output
+    assert "4 of 4 instances are out of service" in output
+    assert RECOVERY in output
+    assert len(fleet.registry.outdated) == 4
+
+    for server in fleet.servers.values():
+        server.load_error = ""
+    assert (await fleet.update(3)).status_code == 200
+    await fleet.wait_for(3)
+
+
 async def test_handle_that_lacks_a_tensor_is_refused_before_any_instance_is_paused(fleet):
     await fleet.start()
     for server in fleet.servers.values():
@@ -390,10 +421,9 @@ async def test_other_routers_follow_an_update(fleet):
 @only_vllm
 async def test_command_shows_progress_and_the_weights_of_each_instance(fleet, capsys):
     await fleet.start()
-    options = {"router": str(fleet.router.http.base_url), "admin_key": "operator"}
-    assert await asyncio.to_thread(weights_command.run, WeightsConfig(version="step-1", checkpoint=fleet.save(1), **options)) == 0
+    assert await fleet.run_command(version="step-1", checkpoint=fleet.save(1)) == 0
     assert capsys.readouterr().out.splitlines()[-1] == "4 of 4 instances have step-1"
-    assert await asyncio.to_thread(weights_command.run, WeightsConfig(**options)) == 0
+    assert await fleet.run_command() == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "m: step-1 is wanted"
     assert sorted(lines[1:]) == sorted(f"  {each.url}: step-1, ready" for each in fleet.servers.values())
