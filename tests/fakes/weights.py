@@ -60,14 +60,14 @@ class UpdatableEngine:
         self.url = ""
         self.restart()
 
-    def restart(self, checkpoint=""):
+    def restart(self, checkpoint="", load_format="auto"):
         self.content = _read_content(checkpoint) if checkpoint else 0
         self.version = ""
         self.is_paused = False
         self.is_asleep = False
         self.is_damaged = False
         self._middleware = WantedWeightsMiddleware(
-            ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint
+            ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint, load_format=load_format
         )
 
     async def handle(self, request):

@@ -1,6 +1,7 @@
 """A router updates a real SGLang that has a separate drafter, also from a checkpoint that only the engine can read."""
 
 import os
+import shutil
 from types import SimpleNamespace
 from unittest import mock
 
@@ -49,3 +50,25 @@ def test_checkpoint_on_the_hub_is_checked_while_it_loads(rig):
     with pytest.raises(AssertionError, match="it lacks the tensor"):
         verify.call(rig.url, "UpdateWeights", version="partial", checkpoint=add_to_hub(rig.hub, partial))
     check_serves(rig, "whole")
+
+
+def test_instance_without_weight_files_loads_a_checkpoint_and_notices_skipped_tensors(tmp_path, model):
+    bare = shutil.copytree(model, tmp_path / "bare", ignore=shutil.ignore_patterns("*.safetensors"))
+    with Servers(tmp_path, bare) as servers, mock.patch.dict(os.environ, SGLANG_ADMIN_API_KEY=ADMIN_KEY):
+        router = servers.start_router("router", f"--admin-key={verify.ADMIN_KEY}")
+        flags = ("--load-format=dummy", "--weight-version=dummy")
+        servers.start_instance("plain", "both", *flags, router=router, KVFERRY_ADMIN_KEY=verify.ADMIN_KEY).wait()
+        rig = SimpleNamespace(url=router.wait().url, checkpoints=Checkpoints(tmp_path))
+        wait_for_version(rig.url, "dummy", 1)
+        verify.call(rig.url, "UpdateWeights", version="first", checkpoint=rig.checkpoints.create("first"))
+        check_serves(rig, "first")
+
+        rig.checkpoints.create("second")
+        tensors = rig.checkpoints.models["second"].state_dict()
+        wrapped = {f"pretrained_model.{name}": tensor for name, tensor in tensors.items()}
+        with kvferry.Client() as trainer:
+            with pytest.raises(AssertionError, match="has read none of its tensors"):
+                verify.call(rig.url, "UpdateWeights", version="wrapped", handle=trainer.publish_weights("wrapped", wrapped))
+            check_serves(rig, "first")
+            verify.call(rig.url, "UpdateWeights", version="second", handle=trainer.publish_weights("second", tensors))
+        check_serves(rig, "second")

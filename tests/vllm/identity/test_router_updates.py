@@ -107,6 +107,26 @@ def test_checkpoint_on_the_hub_is_checked_after_it_has_loaded(development_fleet,
 
 
 @pytest_asyncio.fixture
+async def dummy_fleet(tmp_path):
+    async with start_fleet(tmp_path, "--load-format=dummy") as started:
+        yield started
+
+
+def test_instance_with_dummy_weights_loads_a_checkpoint_and_a_renamed_state_dict(dummy_fleet):
+    fleet = dummy_fleet
+    fleet.update("first")
+    fleet.check_serves("first")
+    tensors = load_file(f"{fleet.checkpoints.create('renamed')}/model.safetensors")
+    wrapped = {f"pretrained_model.{name}": tensor for name, tensor in tensors.items()}
+    renamed = {name.replace("model.", "model.language_model."): tensor for name, tensor in tensors.items()}
+    with kvferry.Client() as trainer:
+        with pytest.raises(AssertionError, match=r"cannot be loaded.*it lacks the tensor"):
+            fleet.update("wrapped", handle=trainer.publish_weights("wrapped", wrapped))
+        fleet.update("renamed", handle=trainer.publish_weights("renamed", renamed))
+    fleet.check_serves("renamed")
+
+
+@pytest_asyncio.fixture
 async def mtp_fleet(tmp_path):
     flags = (
         '--speculative-config={"method":"mtp","num_speculative_tokens":1}',

@@ -54,7 +54,11 @@ def _load_tensors(drafter: str | None, model: ModelTensors, load: Callable[..., 
 
 def _update_from_disk(model: ModelTensors, update: Callable[..., Any], manager: Any, /, recv_req: Any) -> Any:
     """If the checkpoint does not fit, SGLang's loader gets an error, and goes back to the previous one."""
-    if WHOLE_FIELD not in (recv_req.manifest or {}) or (model.tensors and is_examined(recv_req.model_path)):
+    if WHOLE_FIELD not in (recv_req.manifest or {}):
+        return update(manager, recv_req)
+    if recv_req.load_format == "dummy":  # That loader reads no files.
+        recv_req.load_format = "auto"
+    if model.tensors and is_examined(recv_req.model_path):
         return update(manager, recv_req)
     with _checking_next_load(manager.tp_worker.model_runner.model, model):
         return update(manager, recv_req)

@@ -303,7 +303,7 @@ TARGET_UPDATES = list_names(
         WEIGHT_UPDATER: "model_config get_model update_weights_from_disk load_weights_from_distributed(named_tensors)",
         WEIGHT_MANAGER: "update_weights_from_disk(recv_req) tp_worker",
         "configs.model_config:ModelConfig.": "is_draft_model model_path",
-        "managers.io_struct:UpdateWeightFromDiskReqInput.": "manifest model_path",
+        "managers.io_struct:UpdateWeightFromDiskReqInput.": "load_format manifest model_path",
         "runtime_context:": "get_spec",
     },
 )

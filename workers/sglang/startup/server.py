@@ -128,7 +128,8 @@ def start_wanted_weights(server: ApiServer) -> None:
         return str(server.manager.config_value("weight_version")) == version
 
     guarded = RequiredWeightsMiddleware(UpdateLock(server.stack), has_weights)
-    server.stack = WantedWeightsMiddleware(guarded, server.manager.config_value("model_path"))
+    load_format = str(server.manager.config_value("load_format"))
+    server.stack = WantedWeightsMiddleware(guarded, server.manager.config_value("model_path"), load_format=load_format)
 
 
 def start_liveness(server: ApiServer) -> None:

@@ -129,6 +129,8 @@ class WeightWatcher(RankWeights):
         Routers can restore only the weights that they have had loaded, so after a failure this restores an unnamed checkpoint.
         """
         previous = self.checkpoints.locate_loaded() if self._identify().origin is Origin.CHECKPOINT else ""
+        if self._engine.load_config.load_format == "dummy":  # That loader reads no files.
+            self._engine.load_config.load_format = "auto"
         try:
             self._reload_whole(checkpoint)
         except Exception as error:  # vLLM would leave the other ranks' responses unread.

@@ -53,7 +53,8 @@ def start_adapter_receipts(context: ServerContext) -> None:
 
 def start_wanted_weights(context: ServerContext) -> None:
     engine = context.engine_client.vllm_config
-    context.app = WantedWeightsMiddleware(context.app, engine.model_config.model, reads_both_formats=True)
+    load_format = engine.load_config.load_format
+    context.app = WantedWeightsMiddleware(context.app, engine.model_config.model, load_format=load_format, reads_both_formats=True)
 
 
 def start_batch_size(context: ServerContext) -> None:

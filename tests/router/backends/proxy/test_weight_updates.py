@@ -293,6 +293,15 @@ async def test_failed_update_reports_whether_the_instances_serve_again(fleet, ca
     await fleet.wait_for(3)
 
 
+@only_vllm
+async def test_checkpoint_is_refused_before_the_pause_if_the_loader_cannot_reload(fleet):
+    await fleet.start()
+    for server in fleet.servers.values():
+        server.restart(load_format="sharded_state")
+    assert "--load-format sharded_state" in (await fleet.update(1)).json()["message"]
+    assert not any(server.calls for server in fleet.servers.values())
+
+
 async def test_handle_that_lacks_a_tensor_is_refused_before_any_instance_is_paused(fleet):
     await fleet.start()
     for server in fleet.servers.values():
