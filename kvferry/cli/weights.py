@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 from kvferry.cli.admin_client import AdminClient, RouterApi
 from kvferry.common.printable import escape_unprintable
 from kvferry.config.tools import WeightsConfig
+from kvferry.errors import ConfigError
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto import admin_pb2 as pb
 
 
 def run(config: WeightsConfig) -> int:
     """Return 0 if all was done, and otherwise 1. Raises KvferryError."""
-    client = AdminClient(RouterApi(config.router, config).send)
     request = pb.UpdateWeightsRequest(
         version=config.version,
         checkpoint=config.checkpoint,
@@ -24,11 +25,28 @@ def run(config: WeightsConfig) -> int:
         rolling=config.rolling,
         in_flight=config.in_flight,
     )
-    if not request.ListFields():
+    is_update = bool(request.ListFields())
+    if is_update:
+        _validate(config)
+    client = AdminClient(RouterApi(config.router, config).send)
+    if not is_update:
         return asyncio.run(_show(client, config.model))
     request.model = config.model
     request.background = True
-    return asyncio.run(_update(client, request))
+    try:
+        return asyncio.run(_update(client, request))
+    except KeyboardInterrupt:
+        print("kvferry: if the router has received the update, it goes on. `kvferry weights` shows how far.", file=sys.stderr)
+        raise
+
+
+def _validate(config: WeightsConfig) -> None:
+    """Raise ConfigError, in the command's own terms, unless the arguments say which weights are wanted."""
+    if not config.version and (config.checkpoint or config.handle):
+        flag = "--checkpoint DIR" if config.checkpoint else "--handle HANDLE"
+        raise ConfigError("VERSION is missing", hint=f"Name the weights: kvferry weights VERSION {flag}")
+    if sum(map(bool, (config.version, config.like, config.clear))) != 1:
+        raise ConfigError("give exactly one of VERSION, --like and --clear")
 
 
 async def _update(client: AdminClient, request: pb.UpdateWeightsRequest) -> int:
@@ -59,7 +77,8 @@ async def _show(client: AdminClient, model: str) -> int:
         for instance in instances:
             if instance.model == name:
                 state = instance.state.replace("_", " ")
-                _print(f"  {instance.name}: {instance.weights or 'unknown weights'}, {state}")
+                cause = f": {instance.cause}" if instance.cause else ""
+                _print(f"  {instance.name}: {instance.weights or 'unknown weights'}, {state}{cause}")
     if not models:
         _print("There is no vLLM or SGLang instance.")
     return 0

@@ -17,7 +17,7 @@ from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.orders import WeightOrders
-from kvferry.router.backends.proxy.weights.plan import RECOVERY, InFlight, WeightOrder, choose_fallback, extend_known
+from kvferry.router.backends.proxy.weights.plan import RECOVERY, InFlight, WeightOrder, choose_fallback, describe_progress, extend_known
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
@@ -222,7 +222,7 @@ def _describe_outcome(backend: ProxyBackend[Any], order: WeightOrder, operation:
         operation.error = f"the update has failed on {', '.join(each.instance for each in operation.results[:_MAX_NAMED])}"
     elif order.is_replayable and not num_updated:  # The instances have left, or another call has put the previous version back.
         operation.error = f"no instance has loaded {order.version}"
-    operation.summary = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
+    operation.summary = describe_progress(order.version, num_updated, len(monitors))
     if not order.version:
         operation.summary = f"any weights may serve {order.model}"
 

@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from kvferry.common.values import format_count
 from kvferry.types import Role
 
 _MAX_UNSEEN_EDITS = 10_000  # As a stamp, this is 10 ms.
@@ -133,11 +134,17 @@ def extend_known(previous: WeightOrder | None, digests: Collection[str]) -> tupl
     return (*earlier, *latest)[-_MAX_KNOWN:]
 
 
+def describe_progress(version: str, num_updated: int, num_instances: int) -> str:
+    verb = "has" if 1 in (num_updated, num_instances) else "have"
+    return f"{num_updated} of {format_count(num_instances, 'instance')} {verb} {version}"
+
+
 def explain_lack(order: WeightOrder, loaded: str, failure: str, *, is_paused: bool) -> str:
     """Say why an instance gets no requests, and what it needs."""
     has = f"has the weights {loaded!r}" if loaded else "has unknown weights"
     if failure:
-        need = f"The routers retry its update, which has failed: {failure}"
+        remedy = "If those weights are gone, update to others or run `kvferry weights --clear`."
+        need = f"{remedy} The routers retry its update, which has failed: {failure}"
     elif not order.is_replayable:
         need = "Send it that update, or run `kvferry weights` with a new version and --checkpoint so that the routers can."
     elif is_paused and order.is_done:

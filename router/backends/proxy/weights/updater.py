@@ -22,14 +22,13 @@ from kvferry.common.backoff import double_delay
 from kvferry.common.logs import shown
 from kvferry.common.protocol.wanted_weights import Copy, Reply
 from kvferry.common.supervisor import restarting, surviving
-from kvferry.common.values import format_count
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, Where
 from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.calls import MAX_CHECK_SECONDS, WeightCalls, await_while_alive
 from kvferry.router.backends.proxy.weights.leases import Leases
 from kvferry.router.backends.proxy.weights.orders import WeightOrders
-from kvferry.router.backends.proxy.weights.plan import InFlight, Standing, WeightOrder, choose_batch
+from kvferry.router.backends.proxy.weights.plan import InFlight, Standing, WeightOrder, choose_batch, describe_progress
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState
@@ -198,7 +197,7 @@ class WeightUpdater:
                 continue
             tried.update(names)
             num_updated = sum(each.loaded == order.version for each in standings)
-            done = f"{num_updated} of {format_count(len(monitors), 'instance')} have {order.version}"
+            done = describe_progress(order.version, num_updated, len(monitors))
             batch = [each for each in monitors if each.client.name in names]
             await self._update(order, batch, partial(_report_step, report, done))
         has_failed = any(self._orders.get_failure(order, each.client.name) for each in monitors)

@@ -10,9 +10,10 @@ import pytest
 from kvferry.cli import weights as weights_command
 from kvferry.config import Engine
 from kvferry.config.tools import WeightsConfig
+from kvferry.errors import ConfigError
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.api.auth import StateKeys
-from kvferry.router.backends.proxy.weights.plan import RECOVERY, Standing, WeightOrder, choose_batch
+from kvferry.router.backends.proxy.weights.plan import RECOVERY, Standing, WeightOrder, choose_batch, describe_progress
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
@@ -436,6 +437,39 @@ async def test_command_shows_progress_and_the_weights_of_each_instance(fleet, ca
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "m: step-1 is wanted"
     assert sorted(lines[1:]) == sorted(f"  {each.url}: step-1, ready" for each in fleet.servers.values())
+
+
+@only_vllm
+async def test_command_and_status_explain_that_the_wanted_checkpoint_is_gone(fleet, capsys):
+    await fleet.start()
+    await fleet.update(1)
+    shutil.rmtree(fleet.directory / "step-1")
+    await fleet.restart("d")
+    url = fleet.servers["d"].url
+    await eventually(lambda: "not a directory" in fleet.registry.outdated.get(url, ""), "the repair fails", 60)
+    assert any("`kvferry weights --clear`" in each for each in await fleet.list_warnings())
+    assert await fleet.run_command() == 0
+    assert "not a directory" in capsys.readouterr().out
+
+
+def test_command_says_that_its_version_is_missing():
+    with pytest.raises(ConfigError, match="VERSION is missing"):
+        weights_command.run(WeightsConfig(checkpoint="/models/step-1"))
+
+
+def test_interrupted_command_says_that_the_update_goes_on(monkeypatch, capsys):
+    async def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(weights_command.AdminClient, "call", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        weights_command.run(WeightsConfig(version="step-1", router="http://127.0.0.1:1", admin_key="operator"))
+    assert "it goes on" in capsys.readouterr().err
+
+
+def test_progress_agrees_in_number():
+    assert describe_progress("v1", 1, 1) == "1 of 1 instance has v1"
+    assert describe_progress("v1", 0, 2) == "0 of 2 instances have v1"
 
 
 @only_vllm
