@@ -154,7 +154,7 @@ def copy_parts(weights: Mapping[str, Any], parts: Mapping[str, list[Part]]) -> I
     for name, tensor_parts in parts.items():
         tensor = torch.as_tensor(weights[name])
         for part in tensor_parts:
-            yield part.name, tensor[part.index].clone()
+            yield part.name, tensor[part.place].clone()
 
 
 @lru_cache(1)

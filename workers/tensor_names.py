@@ -20,6 +20,7 @@ _SYNONYMS = (
     (re.compile(r"^embed_out\."), "lm_head."),
     (re.compile(r"\.block_sparse_moe\."), ".mlp."),
     (re.compile(r"\.mlp\.router(\.layer)?\."), ".mlp.gate."),
+    (re.compile(r"\.gate\.moe_statics\."), ".moe_statics."),
     (re.compile(r"\.mlp\.input_linear\.weight$"), ".mlp.experts.gate_up_proj"),
     (re.compile(r"\.mlp\.output_linear\.weight$"), ".mlp.experts.down_proj"),
     (re.compile(r"(\.experts\.\d+)\.w1\."), r"\1.gate_proj."),
@@ -31,11 +32,11 @@ _FUSED = {"gate_up_proj": ("gate_proj", "up_proj"), "up_proj": ("up_proj",), "do
 
 
 class Part(NamedTuple):
-    """A tensor of the checkpoint. ``index`` selects it from a tensor of the state dict, and is empty for all of that."""
+    """A tensor of the checkpoint. ``place`` indexes it in a tensor of the state dict, and is empty for all of that."""
 
     name: str
     type: TensorType
-    index: tuple[int, slice] | tuple[()] = ()
+    place: tuple[int, slice] | tuple[()] = ()
 
 
 def translate(checkpoint_names: Collection[str], tensors: Mapping[str, TensorType]) -> dict[str, list[Part]]:

@@ -23,23 +23,20 @@ from kvferry.workers.tensor_fit import find_misfit, is_examined, read_checkpoint
 from kvferry.workers.withdrawal.middleware import is_signed
 
 _OTHER_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".tensors")
-# With these values of --load-format, an engine reads files only at start-up. The plug-ins replace the loader of dummy.
-_START_ONLY_FORMATS = frozenset(
-    {"remote", "remote_instance", "runai_streamer_sharded", "sharded_state", "tensorizer"}
-)
 
 
 class WantedWeightsMiddleware:
     """Serves :mod:`kvferry.common.protocol.wanted_weights`. Each API server has its own copy, which routers keep current.
 
     ``model`` is the checkpoint from which the engine started. If its files are on this host, later ones must replace its tensors.
-    With ``reads_both_formats``, they may be in Mistral's format instead of Hugging Face's.
+    With ``reads_both_formats``, they may be in Mistral's format instead of Hugging Face's. ``start_only_format`` is the
+    engine's ``--load-format`` if that can load no later checkpoint.
     """
 
-    def __init__(self, app: App, model: str = "", *, load_format: str = "auto", reads_both_formats: bool = False) -> None:
+    def __init__(self, app: App, model: str = "", *, start_only_format: str = "", reads_both_formats: bool = False) -> None:
         self._app = app
         self._model = model
-        self._load_format = load_format
+        self._start_only_format = start_only_format
         self._reads_both_formats = reads_both_formats
         self._copy = Copy()
         self._origin = ""
@@ -74,8 +71,8 @@ class WantedWeightsMiddleware:
         await respond(send, 200, msgspec.json.encode(Reply(self._copy, digest, problem, origin)))
 
     def _examine_checkpoint(self, checkpoint: str) -> tuple[str, str]:
-        if self._load_format in _START_ONLY_FORMATS:
-            return "", f"the engine cannot reload with --load-format {self._load_format}. Use a handle, or restart the engine"
+        if self._start_only_format:
+            return "", f"the engine cannot reload with --load-format {self._start_only_format}. Use a handle, or restart it"
         return _examine(checkpoint, self._model, reads_both_formats=self._reads_both_formats)
 
     def _hash_origin(self) -> str:

@@ -17,7 +17,14 @@ from kvferry.router.admission.peers import Peers
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.weights.orders import WeightOrders
-from kvferry.router.backends.proxy.weights.plan import RECOVERY, InFlight, WeightOrder, choose_fallback, describe_progress, extend_known
+from kvferry.router.backends.proxy.weights.plan import (
+    RECOVERY,
+    InFlight,
+    WeightOrder,
+    choose_fallback,
+    describe_progress,
+    extend_known,
+)
 from kvferry.router.backends.proxy.withdrawal.keeper import get_base_models
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.shared.state import SPREAD_SECONDS, SharedState

@@ -60,14 +60,14 @@ class UpdatableEngine:
         self.url = ""
         self.restart()
 
-    def restart(self, checkpoint="", load_format="auto"):
+    def restart(self, checkpoint="", start_only_format=""):
         self.content = _read_content(checkpoint) if checkpoint else 0
         self.version = ""
         self.is_paused = False
         self.is_asleep = False
         self.is_damaged = False
         self._middleware = WantedWeightsMiddleware(
-            ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint, load_format=load_format
+            ControlMiddleware(_respond_empty, _VllmEngines(self), is_open=True), checkpoint, start_only_format=start_only_format
         )
 
     async def handle(self, request):

@@ -21,3 +21,8 @@ MEMORY_RELEASED = "released"
 
 FILE_FORMATS = ("auto", "fastsafetensors", "runai_streamer", "safetensors")
 """The values of ``--load-format`` that read a Hugging Face checkpoint's safetensors files."""
+
+START_ONLY_FORMATS = frozenset(
+    {"bitsandbytes", "expert_pack", "gguf", "ipc_cache", "remote", "remote_instance", "runai_streamer", "sharded_state"}
+)
+"""The values of ``--load-format`` with which SGLang cannot reload a checkpoint. The plug-in replaces the loader of ``dummy``."""

@@ -16,7 +16,7 @@ from kvferry.workers.resume.timing import TokenizeTimer
 from kvferry.workers.sglang.api_server import ApiServer
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
-from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.constants import BACKEND, START_ONLY_FORMATS
 from kvferry.workers.sglang.identity.update_lock import UpdateLock
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.pooling import is_pooled
@@ -128,8 +128,10 @@ def start_wanted_weights(server: ApiServer) -> None:
         return str(server.manager.config_value("weight_version")) == version
 
     guarded = RequiredWeightsMiddleware(UpdateLock(server.stack), has_weights)
-    load_format = str(server.manager.config_value("load_format"))
-    server.stack = WantedWeightsMiddleware(guarded, server.manager.config_value("model_path"), load_format=load_format)
+    model = server.manager.config_value("model_path")
+    load_format = server.manager.config_value("load_format")
+    start_only_format = load_format if load_format in START_ONLY_FORMATS else ""
+    server.stack = WantedWeightsMiddleware(guarded, model, start_only_format=start_only_format)
 
 
 def start_liveness(server: ApiServer) -> None:

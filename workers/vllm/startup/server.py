@@ -25,6 +25,9 @@ from kvferry.workers.vllm.server.shutdown import delay_shutdown
 from kvferry.workers.vllm.startup.weight_status import add_weight_status
 from kvferry.workers.wanted_weights import WantedWeightsMiddleware
 
+# The values of --load-format with which vLLM cannot reload a checkpoint. The plug-in replaces the loader of dummy.
+_START_ONLY_FORMATS = frozenset({"ipc_cache", "model_share", "runai_streamer_sharded", "sharded_state", "tensorizer"})
+
 
 def start_tokenize_time(context: ServerContext) -> None:
     context.app = TokenizeTimer(context.app, context.engine_client, "generate")
@@ -53,8 +56,10 @@ def start_adapter_receipts(context: ServerContext) -> None:
 
 def start_wanted_weights(context: ServerContext) -> None:
     engine = context.engine_client.vllm_config
+    model = engine.model_config.model
     load_format = engine.load_config.load_format
-    context.app = WantedWeightsMiddleware(context.app, engine.model_config.model, load_format=load_format, reads_both_formats=True)
+    start_only_format = load_format if load_format in _START_ONLY_FORMATS else ""
+    context.app = WantedWeightsMiddleware(context.app, model, start_only_format=start_only_format, reads_both_formats=True)
 
 
 def start_batch_size(context: ServerContext) -> None:

@@ -298,7 +298,7 @@ async def test_failed_update_reports_whether_the_instances_serve_again(fleet, ca
 async def test_checkpoint_is_refused_before_the_pause_if_the_loader_cannot_reload(fleet):
     await fleet.start()
     for server in fleet.servers.values():
-        server.restart(load_format="sharded_state")
+        server.restart(start_only_format="sharded_state")
     assert "--load-format sharded_state" in (await fleet.update(1)).json()["message"]
     assert not any(server.calls for server in fleet.servers.values())
 
