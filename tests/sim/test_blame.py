@@ -179,7 +179,7 @@ def test_deadlines_that_pass_while_the_router_is_stopped_count_against_no_instan
     simulate(scenario)
 
 
-NO_NAME = {"transfer_id": "", "remote_request_id": ""}
+NO_NAME = {"transfer_id": "unknown", "remote_request_id": ""}
 PLANTED = {
     "lost time is the engines'": (lag.RunningClock, "count_lost", lambda *_: 0.0, check_starved_router, "paid|innocent"),
     "every 500 is the instance's": (
