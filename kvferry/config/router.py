@@ -124,9 +124,7 @@ class RouterConfig(AdmissionOptions):
         "Remove the fields of a vLLM request that only the router may set, such as kv_transfer_params.do_remote_prefill, "
         "instead of refusing the request.",
     )
-    no_inference: bool = http_option(
-        False, "Refuse clients' requests, so that none can go around the fleet's own router."
-    )
+    no_inference: bool = http_option(False, "Refuse clients' requests, so that none can go around the fleet's own router.")
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
     max_inflight_bytes: int = http_option(
         1 << 30,
