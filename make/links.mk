@@ -19,9 +19,9 @@ test-stalls: setup-vllm setup-sglang ## drop jumbo frames between sidecars in ne
 bench-links: setup ## measure how soon a lossy, slow or dead soft-RoCE port is named; ARGS='--healthy-minutes 20' counts false incidents
 	.venv/bin/python -m tests.system.links.roce.bench $(ARGS)
 
-bench-network: setup $(MOONCAKE_PACKAGES)/.ready ## run concurrent hand-offs over shaped links, beside NIXL and Mooncake; ARGS goes to `kvferry bench handoff`
+bench-network: setup $(MOONCAKE_PACKAGES)/.ready ## run concurrent hand-offs over shaped links, beside NIXL and Mooncake; ARGS goes to `python -m tests.benchmarks network`
 	PYTHONPATH='$(abspath $(MOONCAKE_PACKAGES))' unshare --net $$([ "$$(id -u)" = 0 ] || echo --map-root-user) \
-		$(BIN)/kvferry bench handoff --links shared,per-flow,delayed,incast --staged --peer nixl-tuned,mooncake --rounds 3 $(ARGS)
+		$(BIN)/python -m tests.benchmarks network --staged --peer nixl-tuned,mooncake --rounds 3 $(ARGS)
 
 $(MOONCAKE_PACKAGES)/.ready: $(VENV)/pyvenv.cfg | $(READY)
 	rm -rf $(@D)

@@ -49,7 +49,7 @@ _BENCHES = {
     "handoff": Benchmark(
         "Whole hand-offs through both sidecars, and the software ceiling.",
         BenchHandoffConfig,
-        ("--peer nixl,mooncake", "--paths noop", "--links shared,per-flow --staged"),
+        ("--peer nixl,mooncake", "--paths noop"),
         ("--models", "--paths", "--totals", "--ranks", "--staged", "--peer", "--json"),
     ),
     "reuse": Benchmark(

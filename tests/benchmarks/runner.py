@@ -11,6 +11,7 @@ from tests.benchmarks.disk.config import BenchDiskConfig
 from tests.benchmarks.eviction.config import BenchEvictionConfig
 from tests.benchmarks.fleet.config import BenchFleetConfig
 from tests.benchmarks.index.config import BenchIndexConfig
+from tests.benchmarks.network.config import BenchNetworkConfig
 from tests.benchmarks.objects.config import BenchObjectsConfig
 from tests.benchmarks.pool.config import BenchPoolConfig
 from tests.benchmarks.security.config import BenchSecurityConfig
@@ -38,6 +39,7 @@ BENCHMARKS = {
         "Hit ratios of the eviction policies on a trace.", BenchEvictionConfig, ("--trace trace.jsonl.gz --blocks 1000,10000",)
     ),
     "fleet": Benchmark("Memory, CPU and stalls of a router over hundreds of instances.", BenchFleetConfig, ("--instances 1000",)),
+    "network": Benchmark("Concurrent hand-offs over shaped links.", BenchNetworkConfig, ("--links per-flow --staged",)),
     "security": Benchmark("Cost of mTLS, HTTPS and API keys in TTFT and throughput.", BenchSecurityConfig, ("--path shm",)),
 }
 

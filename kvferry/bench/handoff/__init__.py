@@ -5,7 +5,6 @@
 - ``drivers`` is the code of their processes, and ``noop`` the verbs provider that moves no payload.
 - ``pools`` chooses and verifies blocks.
 - ``samples`` are reduced by ``results``, compared by ``ratios`` and ``targets``, and printed by ``report``.
-- ``shaped`` is ``--links``, which runs concurrent hand-offs over shaped links instead.
 
 Read ``command.py`` first.
 """

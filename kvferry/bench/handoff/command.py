@@ -26,37 +26,16 @@ from kvferry.types import DevicePath
 
 def run(config: BenchHandoffConfig) -> int:
     """Run the benchmark. Raises ConfigError, or InternalError if a hand-off fails."""
-    _check_config(config)
-    if config.links:
-        _run_on_links(config)
-    else:
-        _run_on_paths(config)
-    return 0
-
-
-def _run_on_links(config: BenchHandoffConfig) -> None:
-    from kvferry.bench.handoff.shaped import report, runner  # They import the native core.
-
-    jobs = runner.plan_jobs(config)
-    require_memory(runner.estimate_pool_bytes(config, jobs), "Lower --link-rate.")
-    go_first()
-    progress = track(config.links, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
-    results = [runner.measure(config, link, jobs) for link in progress]
-    if config.json:
-        print(json.dumps({"handoffs": [job._asdict() for job in jobs], "links": results}, default=asdict))
-    else:
-        report.show(results)
-
-
-def _run_on_paths(config: BenchHandoffConfig) -> None:
     from kvferry.bench.handoff import runner  # It imports the native core.
 
+    _check_config(config)
     setups = list(itertools.product(config.paths, config.models))
     pool_bytes = max(runner.estimate_pool_bytes(config, model, path) for path, model in setups)
     require_memory(pool_bytes, "Lower --totals or --staging-bytes, or use --staged-only.")
     go_first()  # Sidecars raise their priority, so every contender inherits the same.
     progress = track(setups, "measuring", console=Console(stderr=True), transient=True, auto_refresh=False)
     _print_results(config, [runner.measure(config, model, path) for path, model in progress])
+    return 0
 
 
 def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) -> None:
@@ -73,13 +52,17 @@ def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) 
 
 def _check_config(config: BenchHandoffConfig) -> None:
     require_values(paths=config.paths, models=config.models, totals=config.totals)
+    if BenchPath.NOOP in config.paths:
+        require_core()
+    for path in config.paths:
+        find_ports(path.data_path, (), config.rdma)
+    check_contenders(config)
+
+
+def check_contenders(config: BenchHandoffConfig) -> None:
+    """Raise ConfigError unless the baseline and the other libraries can run."""
     if config.baseline:
         check_checkout(config.baseline)
-    paths = () if config.links else config.paths
-    if BenchPath.NOOP in paths:
-        require_core()
-    for path in paths:
-        find_ports(path.data_path, (), config.rdma)
     for impl in [*map(peer_impl, config.peer), *([Impl.NIXL_TUNED] if DevicePath.NIXL in config.device_path else [])]:
         if (error := check_dependencies(impl)) is not None:
             raise error

@@ -10,7 +10,7 @@ from pathlib import Path as FilePath
 
 from kvferry.bench.transfer.config import BenchPeer
 from kvferry.common.options import option, some_of
-from kvferry.common.values import file_path, parse_duration, parse_rate, parse_size, size_list
+from kvferry.common.values import file_path, parse_duration, parse_size, size_list
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DevicePath, Path, Verify
 
@@ -37,15 +37,6 @@ class BenchPath(Enum):
     def data_path(self) -> Path:
         """The path that the sidecars connect by."""
         return Path.TCP if self is BenchPath.NOOP else Path(self.value)
-
-
-class BenchLink(Enum):
-    """A kind of shaped link."""
-
-    SHARED = "shared"
-    PER_FLOW = "per-flow"
-    DELAYED = "delayed"
-    INCAST = "incast"
 
 
 _DIRECT_PATHS = {DevicePath.RDMA: (BenchPath.NOOP,), DevicePath.NIXL: (BenchPath.SHM, BenchPath.TCP)}
@@ -89,21 +80,6 @@ class BenchHandoffConfig(RdmaOptions):
         some_of(*BenchPath),
         group="transport",
     )
-    links: tuple[BenchLink, ...] = option(
-        (),
-        "Instead of --paths, run concurrent hand-offs of the first of --models over these TCP links between network namespaces: "
-        "one limit for all flows, a sixteenth of it for each flow, a round trip of 2 ms, or four senders. It needs root.",
-        some_of(*BenchLink),
-        group="transport",
-    )
-    link_rate: int = option(
-        125_000_000,
-        "Rate of the --links, such as 1Gbit or 125MB/s. The hand-offs of a round are sized to fill it for 2 s.",
-        parse_rate,
-        group="transport",
-        metavar="RATE",
-        positive=True,
-    )
     verify: Verify = option(Verify.SAMPLED, "The sidecars' --verify.", group="transport")
     peer: tuple[BenchPeer, ...] = option(
         (),
@@ -134,17 +110,6 @@ class BenchHandoffConfig(RdmaOptions):
     def warnings(self) -> Iterator[str]:
         if not (any(self.staging_modes) or self.device_path):
             yield from self._ignored("without --staged", "staging_bytes")
-        yield from self._warn_about_links() if self.links else self._warn_about_paths()
-
-    def _warn_about_links(self) -> Iterator[str]:
-        yield from self._ignored("with --links", "paths", "totals", "compute_ms", *self.get_rdma_options())
-        if set(self.device_path) & set(_DIRECT_PATHS):
-            yield "a --device-path other than staged has no effect with --links"
-        if BenchPeer.NIXL in self.peer:
-            yield "--peer nixl has no effect with --links; use nixl-tuned"
-
-    def _warn_about_paths(self) -> Iterator[str]:
-        yield from self._ignored("without --links", "link_rate")
         for each, paths in _DIRECT_PATHS.items():
             if each in self.device_path and not set(paths) & set(self.paths):
                 yield f"--device-path {each.value} has no effect without --paths {' or '.join(path.value for path in paths)}"

@@ -13,15 +13,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.transfer.contenders.registry import Impl
-from kvferry.bench.transfer.cost import Cost, measure_page_costs
 from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
-from kvferry.bench.transfer.layers import count_layer_steps, measure_layers
 from kvferry.bench.transfer.memory import Regions, WrongBytesError
 from kvferry.bench.transfer.plot import plot
-from kvferry.bench.transfer.posting import measure_posting_costs
 from kvferry.bench.transfer.processes import PairError
-from kvferry.bench.transfer.report import show, show_costs, show_recommended_streams, show_sweep
+from kvferry.bench.transfer.report import show, show_recommended_streams, show_sweep
 from kvferry.bench.transfer.results import Row, ratios, recommend_streams
 from kvferry.bench.transfer.runner import Runner, list_contenders
 from kvferry.bench.transfer.sweep import measure_gains, recommend_flags
@@ -45,7 +42,7 @@ def run(config: BenchConfig) -> int:
 
     Raises:
         ConfigError: An option is invalid or a dependency is missing. Both are checked before measuring.
-        InternalError: Source pages were modified, or the per-page cost could not be measured.
+        InternalError: Source pages were modified.
     """
     _check_config(config)
     try:
@@ -62,15 +59,10 @@ def _run(config: BenchConfig) -> int:
         stack.callback(runner.close)
         columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
         with Progress(*columns, console=console, transient=True) as progress:
-            bar = progress.add_task("measuring", total=runner.steps + count_layer_steps(config) + len(config.paths) * config.cost)
+            bar = progress.add_task("measuring", total=runner.steps)
             runner.run(lambda: progress.advance(bar))
-            rows = [*runner.rows(), *measure_layers(config, directory, lambda: progress.advance(bar))]
-            costs = (
-                [*measure_page_costs(config, directory, lambda: progress.advance(bar)), *measure_posting_costs(config)]
-                if config.cost
-                else []
-            )
-    _print_results(config, rows, costs)
+            rows = list(runner.rows())
+    _print_results(config, rows)
     failed = {(Impl(row.impl), row.path, row.variant, row.error): None for row in rows if row.error is not None}
     for impl, path, variant, why in failed:
         setting = f" with {variant}" if variant else ""
@@ -78,20 +70,17 @@ def _run(config: BenchConfig) -> int:
     return EXIT_FAILED if any(not impl.is_peer and not variant for impl, _, variant, _ in failed) else 0
 
 
-def _print_results(config: BenchConfig, rows: Sequence[Row], costs: Sequence[Cost]) -> None:
+def _print_results(config: BenchConfig, rows: Sequence[Row]) -> None:
     comparisons = [] if config.sweep else ratios(rows)
     recommended = recommend_streams(rows) if config.sweep else {}
     flags = recommend_flags(rows, config.rdma) if config.sweep else {}
     base_rows = [row for row in rows if not row.variant]
     if config.json:
         output: dict[str, object] = {"rows": [asdict(row) for row in rows], "ratios": [asdict(ratio) for ratio in comparisons]}
-        output |= {"costs": [asdict(cost) for cost in costs]} if config.cost else {}
         print(json.dumps(output | ({"enough_streams": recommended, "flags": flags} if config.sweep else {})))
     else:
         console = create_console(piped_width=_FILE_WIDTH)
         show(console, base_rows, comparisons)
-        if costs:
-            show_costs(console, costs)
         show_recommended_streams(console, recommended)
         show_sweep(console, measure_gains(rows), flags)
     if config.plot is not None:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common.options import option, some_of
-from kvferry.common.values import name_list, parse_duration, parse_size, size_list
+from kvferry.common.values import name_list, parse_size, size_list
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import Path as DataPath
 
@@ -32,7 +32,6 @@ class BenchPattern(Enum):
     SCATTERED = "scattered"
     CONTIGUOUS = "contiguous"
     MANY = "many"
-    LAYERS = "layers"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -44,14 +43,9 @@ class BenchConfig(RdmaOptions):
     rounds: int = _workload(5, "Number of rounds. Each contender runs every measurement once per round.", positive=True)
     patterns: tuple[BenchPattern, ...] = _workload(
         (BenchPattern.SCATTERED,),
-        "Access patterns. scattered: random pages in one batch. contiguous: adjacent pages. many: 64 concurrent batches. "
-        "layers: a layer-wise hand-off.",
+        "Access patterns. scattered: random pages in one batch. contiguous: adjacent pages. many: 64 concurrent batches.",
         some_of(*BenchPattern),
     )
-    compute_ms: float = _workload(
-        4.0, "Simulated compute time per layer in the layers pattern, in milliseconds.", partial(parse_duration, unit="ms")
-    )
-    cost: bool = _workload(False, "Also measure the per-page overhead for 100 to 100,000 pages.")
     paths: tuple[DataPath, ...] = _transport(
         (DataPath.SHM, DataPath.TCP), "Data paths to measure.", some_of(DataPath.SHM, DataPath.TCP, DataPath.RDMA)
     )
@@ -77,8 +71,6 @@ class BenchConfig(RdmaOptions):
     def warnings(self) -> Iterator[str]:
         if self.sweep:
             yield from self._ignored("with --sweep", "peer", "limit", "perftest")
-        if BenchPattern.LAYERS not in self.patterns:
-            yield from self._ignored("without --patterns layers", "compute_ms")
         if DataPath.RDMA not in self.paths:
             yield from self._ignored("without --paths rdma", "devices", *self.get_rdma_options())
         if DataPath.SHM not in self.paths:

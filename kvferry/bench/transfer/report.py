@@ -9,7 +9,6 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.transfer.contenders.registry import Impl
-from kvferry.bench.transfer.cost import Cost
 from kvferry.bench.transfer.results import Ratio, Row
 
 _PAGE = ["page"]
@@ -21,7 +20,6 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
         _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
     console.print("threads: per process, counting those that move data or busy-poll")
     _show_many(console, rows)
-    _show_layers(console, rows)
     if not found:
         return
     table = _build_table("kvferry / contender", ["path", "pattern", "contender"], [*_PAGE, "GB/s", "CPU", "p50"])
@@ -40,30 +38,6 @@ def _show_rows(console: Console, pattern: str, rows: Sequence[Row]) -> None:
     for row in rows:
         counts = [_format_number(count, 0) for count in (row.data_threads, row.streams)]
         table.add_row(format_impl(row.impl), row.path, *counts, size_text(row.size), *_format_cells(row))
-    console.print(table)
-
-
-def show_costs(console: Console, costs: Sequence[Cost]) -> None:
-    """Print the per-page costs by path and page count."""
-    table = _build_table(
-        "Median ns per page (batch and hand-off: 4 KiB pages; other columns: sender CPU time)",
-        ["", "path"],
-        ["pages", "submit", "batch CPU", "batch time", "open", "announce", "sender", "hand-off time"],
-    )
-    for cost in costs:
-        figures = [
-            _format_number(value, 1)
-            for value in (
-                cost.submitting_ns,
-                cost.moving_ns,
-                cost.moved_ns,
-                cost.opening_ns,
-                cost.announcing_ns,
-                cost.sender_ns,
-                cost.elapsed_ns,
-            )
-        ]
-        table.add_row(cost.impl, cost.path, f"{cost.pages:,}", *figures)
     console.print(table)
 
 
@@ -86,21 +60,6 @@ def show_sweep(console: Console, gains: Mapping[tuple[int, str], float], flags: 
     for path, by_size in flags.items():
         for size, text in by_size.items():
             console.print(f"{path}, {size_text(size)} pages: kvferry daemon {text}", markup=False, soft_wrap=True)
-
-
-def _show_layers(console: Console, rows: Sequence[Row]) -> None:
-    layers = [row for row in rows if row.tail_ms is not None]
-    if not layers:
-        return
-    table = _build_table(
-        "Decode wait after the last layer is computed, medians",
-        ["", "path"],
-        ["streams", *_PAGE, "layer-wise, ms", "all at once, ms"],
-    )
-    for row in layers:
-        times = [_format_number(value, 2) for value in (row.tail_ms, row.whole_ms)]
-        table.add_row(row.impl, row.path, _format_number(row.streams, 0), size_text(row.size), *times)
-    console.print(table)
 
 
 def _format_cells(row: Row) -> list[str]:

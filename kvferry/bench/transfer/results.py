@@ -50,8 +50,6 @@ class Row:
         threads: The configured number of shm copy threads, where 0 means automatic. None for peers and other paths.
         single_gbps: For the "many" pattern, throughput with one batch in flight.
         finish_spread: For the "many" pattern, the latest finish time divided by the earliest.
-        tail_ms: For the "layers" pattern, the wait after the last layer is computed if each layer is sent immediately.
-        whole_ms: For the "layers" pattern, the same wait if all layers are sent at the end.
         error: The failure that prevented some or all rounds.
         data_threads: Threads per process that move data or busy-poll for it.
         variant: In a sweep, the flag by which this row differs from the base settings.
@@ -74,8 +72,6 @@ class Row:
     streams: int | None = None
     single_gbps: float | None = None
     finish_spread: float | None = None
-    tail_ms: float | None = None
-    whole_ms: float | None = None
     error: str | None = None
     data_threads: int | None = None
     variant: str | None = None

@@ -75,9 +75,8 @@ def list_contenders(config: BenchConfig) -> list[Contender]:
 
 
 def list_measurements(config: BenchConfig) -> list[Measurement]:
-    """List the measurements of one round in order. The "layers" pattern is excluded because it runs separately."""
-    patterns = [pattern for pattern in config.patterns if pattern is not BenchPattern.LAYERS]
-    return [Measurement(*combination) for combination in itertools.product(patterns, config.sizes)]
+    """List the measurements of one round in order."""
+    return [Measurement(*combination) for combination in itertools.product(config.patterns, config.sizes)]
 
 
 class Runner:

@@ -56,24 +56,20 @@ def test_json_output_has_rows_and_ratios() -> None:
 
 @pytest.mark.slow
 def test_transfer_benchmark_measures_each_requested_access_pattern_over_shm_and_tcp() -> None:
-    rows, _ = rows_of(
-        "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous,many", "--patterns=layers", "--compute-ms=0.1"
-    )
+    rows, _ = rows_of("--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous", "--patterns=many")
     assert {row["error"] for row in rows} == {None}
-    by_pattern = {pattern: [row for row in rows if row["pattern"] == pattern] for pattern in ("contiguous", "many", "layers")}
+    by_pattern = {pattern: [row for row in rows if row["pattern"] == pattern] for pattern in ("contiguous", "many")}
     assert {(row["path"], row["op"]) for row in by_pattern["contiguous"]} == {("shm", "write"), ("tcp", "write")}
     assert len(by_pattern["many"]) == 2
     assert all(row["finish_spread"] >= 1 and row["single_gbps"] > 0 for row in by_pattern["many"])
-    assert {row["path"] for row in by_pattern["layers"]} == {"shm", "tcp"}
-    assert all(row["tail_ms"] > 0 and row["whole_ms"] > 0 for row in by_pattern["layers"])
 
 
 @pytest.mark.slow
 def test_a_sweep_measures_each_number_of_streams_and_recommends_one_for_each_size() -> None:
     flags = ("--sweep", "--paths=shm,tcp", "--sizes=4KiB,64KiB", "--total=256KiB", "--rounds=1")
-    found = json.loads(run(*flags, "--patterns=scattered,layers", "--compute-ms=0", "--json").stdout)
+    found = json.loads(run(*flags, "--patterns=scattered,contiguous", "--json").stdout)
     assert {(row["path"], row["error"]) for row in found["rows"]} == {("tcp", None)}
-    for pattern in ("scattered", "layers"):
+    for pattern in ("scattered", "contiguous"):
         measured = {(row["streams"], row["size"]) for row in found["rows"] if row["pattern"] == pattern}
         assert measured == {(streams, size) for streams in (1, 2, 4, 8) for size in (4096, 65536)}
     assert set(found["enough_streams"]) == {"tcp"}
@@ -130,7 +126,6 @@ def test_table_and_chart_name_baselines_and_thread_counts(tmp_path):
     chart = tmp_path / "chart.svg"
     output = run("--sizes=4KiB", "--total=64KiB", "--rounds=1", "--paths=shm", "--threads=3", "--limit", f"--plot={chart}").stdout
     threads = {words[0]: words[2] for words in map(str.split, output.splitlines()) if words[1:2] == ["shm"]}
-    own = "3" if "kvferry: native core" in output else "1"
-    assert threads == {"kvferry": own, "baseline": "1", "baseline-2-threads": "2", "baseline-memcpy": "1"}
+    assert threads == {"kvferry": "3", "baseline": "1", "baseline-2-threads": "2", "baseline-memcpy": "1"}
     assert "limit" not in output
     assert "baseline (1 thread)" in chart.read_text()

@@ -19,7 +19,7 @@ from tests.benchmarks.runner import BENCHMARKS
         ("transfer", "--paths=TCP, shm", "paths", (Path.TCP, Path.SHM)),
         ("transfer", "--peer=NIXL_tuned", "peer", (BenchPeer.NIXL_TUNED,)),
         ("transfer", "--sizes=4k, 1 MiB,", "sizes", (4096, 1 << 20)),
-        ("transfer", "--compute-ms=500us", "compute_ms", 0.5),
+        ("handoff", "--compute-ms=500us", "compute_ms", 0.5),
         ("eviction", "--ttl=10m", "ttl", 600),
         ("eviction", "--blocks=1k", "blocks", (1024,)),
         ("directory", "--blocks=1e6", "blocks", 1_000_000),

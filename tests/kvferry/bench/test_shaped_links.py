@@ -1,4 +1,4 @@
-"""``kvferry bench handoff --links``: its scores, its links and a short run. A busy machine can only make a link slower."""
+"""The benchmark of shaped links: its scores, its links and a short run. A busy machine can only make a link slower."""
 
 import functools
 import json
@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.bench.handoff.config import BenchLink
-from kvferry.bench.handoff.shaped import report
-from kvferry.bench.handoff.shaped.calibration import Calibration, calibrate
-from kvferry.bench.handoff.shaped.network import SHAPES, Shape, create_network
-from kvferry.bench.handoff.shaped.runner import LinkResult
-from kvferry.bench.handoff.shaped.workload import Job, compute_best_mean, score_round
-from kvferry.cli import main
 from kvferry.errors import ConfigError
+from tests.benchmarks.network import report
+from tests.benchmarks.network.calibration import Calibration, calibrate
+from tests.benchmarks.network.config import BenchLink
+from tests.benchmarks.network.network import SHAPES, Shape, create_network
+from tests.benchmarks.network.runner import LinkResult
+from tests.benchmarks.network.workload import Job, compute_best_mean, score_round
+from tests.benchmarks.runner import run_benchmark
 
-COMMAND = (sys.executable, "-m", "kvferry.cli", "bench", "handoff")
+COMMAND = (sys.executable, "-m", "tests.benchmarks", "network")
 RATE = 50_000_000
 
 
@@ -69,7 +69,7 @@ def test_report_of_a_short_handoff_that_waits_behind_a_long_one(capsys):
     ],
 )
 def test_options_that_cannot_run_are_refused(flags, message, capsys):
-    assert main(["bench", "handoff", "--links=shared", *flags.split()]) == 2
+    assert run_benchmark(["network", "--links=shared", *flags.split()]) == 2
     assert message in capsys.readouterr().err
 
 

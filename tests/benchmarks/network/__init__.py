@@ -1,4 +1,4 @@
-"""``kvferry bench handoff --links``: concurrent hand-offs of mixed sizes over shaped links between network namespaces.
+"""Concurrent hand-offs of mixed sizes over shaped links between network namespaces.
 
 - ``runner`` measures each contender on each link, and ``report`` prints the results.
 - ``network`` builds a link from ``namespaces`` and a ``delay`` line. ``calibration`` measures it with bare sockets.

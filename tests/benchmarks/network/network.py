@@ -10,10 +10,10 @@ import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvferry.bench.handoff.config import BenchLink
-from kvferry.bench.handoff.shaped.delay import DelayLine
-from kvferry.bench.handoff.shaped.namespaces import Namespace
 from kvferry.errors import ConfigError
+from tests.benchmarks.network.config import BenchLink
+from tests.benchmarks.network.delay import DelayLine
+from tests.benchmarks.network.namespaces import Namespace
 
 HOST_DEVICE = "eth0"
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kvferry.bench.handoff.shaped.network import Network
+from tests.benchmarks.network.network import Network
 
 NUM_FLOWS = 24
 

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.handoff.drivers.concurrent import ConcurrentRank, Handoff, KvferryRank, run_concurrent_rank
 from kvferry.bench.handoff.drivers.rank import RankSpec
 from kvferry.bench.handoff.drivers.sidecar import run_sidecar
@@ -22,9 +21,6 @@ from kvferry.bench.handoff.instances import list_layout_fields
 from kvferry.bench.handoff.pools import BlockTables, Pools
 from kvferry.bench.handoff.ranks import RankGroup
 from kvferry.bench.handoff.samples import Contender
-from kvferry.bench.handoff.shaped.libraries import LibrarySpec, MooncakeReader, NixlReader
-from kvferry.bench.handoff.shaped.network import Host, Network
-from kvferry.bench.handoff.shaped.workload import Job
 from kvferry.bench.transfer.config import BenchPeer
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.processes import Children
@@ -33,6 +29,10 @@ from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.kvstore.arena import create_arena
 from kvferry.layout import Layout
 from kvferry.types import RequestId, Role
+from tests.benchmarks.network.config import BenchNetworkConfig
+from tests.benchmarks.network.libraries import LibrarySpec, MooncakeReader, NixlReader
+from tests.benchmarks.network.network import Host, Network
+from tests.benchmarks.network.workload import Job
 
 LIBRARIES: dict[str, Callable[[LibrarySpec], ConcurrentRank]] = {
     BenchPeer.NIXL_TUNED.value: NixlReader,
@@ -47,7 +47,7 @@ class Fleet(Children):
     """A contender's senders and receiver, with their sockets and logs in ``directory``. Methods raise PairError if one fails."""
 
     def __init__(
-        self, config: BenchHandoffConfig, contender: Contender, layout: Layout, network: Network, directory: Path
+        self, config: BenchNetworkConfig, contender: Contender, layout: Layout, network: Network, directory: Path
     ) -> None:
         super().__init__([directory / host.address / "sidecar" for host in (network.receiver, *network.senders)])
         self._config = config

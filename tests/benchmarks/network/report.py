@@ -8,9 +8,9 @@ from statistics import median
 from rich import box
 from rich.table import Table
 
-from kvferry.bench.handoff.shaped.calibration import NUM_FLOWS
-from kvferry.bench.handoff.shaped.runner import LinkResult
 from kvferry.common.terminal import create_console
+from tests.benchmarks.network.calibration import NUM_FLOWS
+from tests.benchmarks.network.runner import LinkResult
 
 _FILE_WIDTH = 130
 

@@ -9,19 +9,19 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvferry.bench.handoff.baseline import importing_from
-from kvferry.bench.handoff.config import BenchHandoffConfig, BenchLink
 from kvferry.bench.handoff.pools import build_layout
 from kvferry.bench.handoff.runner import explain_failure
 from kvferry.bench.handoff.samples import BASELINE, KVFERRY, Contender
-from kvferry.bench.handoff.shaped.calibration import Calibration, calibrate
-from kvferry.bench.handoff.shaped.fleet import LIBRARIES, Fleet
-from kvferry.bench.handoff.shaped.network import SHAPES, create_network
-from kvferry.bench.handoff.shaped.workload import Job, Score, list_jobs, score_round
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.bench.transfer.processes import PairError
 from kvferry.errors import ConfigError, InternalError
 from kvferry.layout import Layout
 from kvferry.workers.device.slots import MIN_SLOTS
+from tests.benchmarks.network.calibration import Calibration, calibrate
+from tests.benchmarks.network.config import BenchLink, BenchNetworkConfig
+from tests.benchmarks.network.fleet import LIBRARIES, Fleet
+from tests.benchmarks.network.network import SHAPES, create_network
+from tests.benchmarks.network.workload import Job, Score, list_jobs, score_round
 
 _MAX_BLOCK_SECONDS = 0.1
 # Bare flows start by overflowing their queues. With fewer bytes, that recovery makes a slow link seem impossible to fill.
@@ -40,7 +40,7 @@ class LinkResult:
     errors: dict[str, str] = field(default_factory=dict)
 
 
-def plan_jobs(config: BenchHandoffConfig) -> list[Job]:
+def plan_jobs(config: BenchNetworkConfig) -> list[Job]:
     """Return the hand-offs of a round. Raises ConfigError if the link or the staging pool is too small for the model's blocks."""
     block_bytes = _build_layout(config, []).block_bytes
     block_seconds = block_bytes * config.ranks / config.link_rate
@@ -53,13 +53,13 @@ def plan_jobs(config: BenchHandoffConfig) -> list[Job]:
     return list_jobs(block_seconds)
 
 
-def estimate_pool_bytes(config: BenchHandoffConfig, jobs: Sequence[Job]) -> int:
+def estimate_pool_bytes(config: BenchNetworkConfig, jobs: Sequence[Job]) -> int:
     """Return the most memory that a contender takes: a pool on each host, and two device caches."""
     num_hosts = 1 + max(SHAPES[link].num_senders for link in config.links)
     return (num_hosts + 2) * config.ranks * _build_layout(config, jobs).pool_bytes
 
 
-def measure(config: BenchHandoffConfig, link: BenchLink, jobs: Sequence[Job]) -> LinkResult:
+def measure(config: BenchNetworkConfig, link: BenchLink, jobs: Sequence[Job]) -> LinkResult:
     """Run all contenders. Raises ConfigError if the link cannot be built, and InternalError if this checkout's hand-offs fail."""
     with create_network(SHAPES[link], config.link_rate) as network:
         seconds = max(1.0, _MIN_CALIBRATION_BYTES / config.link_rate)
@@ -76,20 +76,20 @@ def measure(config: BenchHandoffConfig, link: BenchLink, jobs: Sequence[Job]) ->
     return result
 
 
-def _list_contenders(config: BenchHandoffConfig) -> list[Contender]:
+def _list_contenders(config: BenchNetworkConfig) -> list[Contender]:
     contenders = [Contender(KVFERRY, is_staged) for is_staged in config.staging_modes]
     if config.baseline:
         contenders += [Contender(BASELINE, is_staged) for is_staged in config.staging_modes]
     return contenders + [Contender(peer.value) for peer in config.peer if peer.value in LIBRARIES]
 
 
-def _build_layout(config: BenchHandoffConfig, jobs: Sequence[Job]) -> Layout:
+def _build_layout(config: BenchNetworkConfig, jobs: Sequence[Job]) -> Layout:
     layout = build_layout(config.models[0], [1], config.ranks)
     return replace(layout, blocks=sum(job.num_blocks for job in jobs) + _NUM_SPARE_BLOCKS)
 
 
 def _run_rounds(
-    config: BenchHandoffConfig, link: BenchLink, jobs: Sequence[Job], contender: Contender, directory: Path
+    config: BenchNetworkConfig, link: BenchLink, jobs: Sequence[Job], contender: Contender, directory: Path
 ) -> list[Score]:
     with contextlib.ExitStack() as stack:
         network = stack.enter_context(create_network(SHAPES[link], config.link_rate))

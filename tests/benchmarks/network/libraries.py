@@ -14,12 +14,12 @@ import numpy.typing as npt
 
 from kvferry.bench.handoff.drivers.concurrent import POLL_SECONDS, ConcurrentRank, Handoff
 from kvferry.bench.handoff.drivers.nixl_rank import list_variables
-from kvferry.bench.handoff.shaped.namespaces import remount_sysfs
-from kvferry.bench.handoff.shaped.network import HOST_DEVICE
 from kvferry.bench.transfer.memory import Region
 from kvferry.common.options import set_foreign_variables
 from kvferry.layout import Layout
 from kvferry.types import Path, Role
+from tests.benchmarks.network.namespaces import remount_sysfs
+from tests.benchmarks.network.network import HOST_DEVICE
 
 _MOONCAKE_QUEUE = 65535
 _MOONCAKE_VARIABLES = {
