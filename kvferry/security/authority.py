@@ -25,7 +25,7 @@ from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE, KeyPair
 _Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 CA_LIFETIME = timedelta(days=3650)
-# Certificates are backdated by a hundredth of their lifetime, and at least by this, because clocks differ and get corrected.
+# Certificates are backdated by this and a hundredth of their lifetime, because clocks differ and get corrected.
 _CLOCK_SKEW = timedelta(minutes=5)
 
 
@@ -117,7 +117,7 @@ def _start_certificate(
         decipher_only=False,
     )
     now = datetime.now(UTC)
-    starts_at = now - max(_CLOCK_SKEW, (expires_at - now) / 100)
+    starts_at = now - _CLOCK_SKEW - (expires_at - now) / 100
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -162,5 +162,5 @@ def test_node_json_with_one_invalid_field_raises_a_value_error(name: str, value:
     if name == "worker" and value is None:
         return
     raw[name] = value
-    with pytest.raises(ValueError, match=r"Expected|missing required"):
+    with pytest.raises(ValueError, match=rf"at `\$\.{name}"):
         node_from_json(json.dumps(raw))

@@ -79,8 +79,8 @@ async def test_engine_does_not_keep_waiting_for_a_sidecar_that_is_allocating_its
 
 @pytest.mark.parametrize("cause", ["weight update", "lost connection"])
 async def test_kv_events_retract_a_whole_store_in_pieces(tmp_path, monkeypatch, cause):
-    for module in "events", "index":
-        monkeypatch.setattr(f"kvferry.workers.vllm.store.{module}.MAX_RETRACTED", MAX_RETRACTED, raising=False)
+    for module in "messages.block_events", "store.index":
+        monkeypatch.setattr(f"kvferry.workers.vllm.{module}.MAX_RETRACTED", MAX_RETRACTED)
     names = [bytes([number]) for number in range(30)]
     announced = set()
     sizes = []
