@@ -44,7 +44,6 @@ INSTALLED := $(VENV)/.installed
 READY := $(VENV)/.ready
 DEMO_MODEL := $(VENV)/.demo-model
 CORE := $(VENV)/.core
-HEADERS := $(VENV)/.headers
 # make/engines.mk has the rules for these.
 ENGINE_VENV := .venv-engine
 ENGINE_READY := $(ENGINE_VENV)/.ready
@@ -229,13 +228,8 @@ $(DEMO_MODEL): $(DEPENDENCIES)
 	$(BIN)/python -c 'from transformers import LlamaForCausalLM' 2>/dev/null; wait
 	@touch $@
 
-# Lists the optional headers that exist. The file changes, and the core is rebuilt, only when one appears or disappears.
-$(HEADERS): system-packages | $(BUILD_TOOLS)
-	@found=$$(ls /usr/include/infiniband/verbs.h /usr/include/xxhash.h 2>/dev/null); \
-	echo "$$found" | cmp -s - $@ || echo "$$found" >$@
-
 # The build is incremental.
-$(CORE): $(BUILD_TOOLS) $(HEADERS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
+$(CORE): $(BUILD_TOOLS) setup.py $(wildcard kvferry/native/*.[ch]pp kvferry/native/*/*.[ch]pp)
 	$(BIN)/python setup.py --quiet build_ext --inplace
 	@touch $@
 

@@ -40,7 +40,11 @@ SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
 STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GIL_DISABLED")
 # The Debian and RHEL packages that provide each file that the build needs.
 COMPILER_PACKAGES = ("g++", "gcc-c++")
-HEADER_PACKAGES = {"Python.h": ("python3-dev", "python3-devel"), "xxhash.h": ("libxxhash-dev", "xxhash-devel")}
+HEADER_PACKAGES = {
+    "Python.h": ("python3-dev", "python3-devel"),
+    "infiniband/verbs.h": ("libibverbs-dev", "rdma-core-devel"),
+    "xxhash.h": ("libxxhash-dev", "xxhash-devel"),
+}
 
 
 def has_header(name: str) -> bool:
@@ -129,7 +133,7 @@ def make_extension() -> Extension:
         sources=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.cpp")),
         depends=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).rglob("*.hpp")),
         include_dirs=[str(NATIVE), str(NANOBIND / "include"), str(NANOBIND / "ext" / "robin_map" / "include")],
-        define_macros=[("KVFERRY_VERBS", "1" if has_header("infiniband/verbs.h") else "0")],
+        define_macros=[("KVFERRY_VERBS", "1")],  # Only the fuzzer leaves RDMA out.
         extra_compile_args=flags,
         extra_link_args=[f"-fsanitize={SANITIZE}"] if SANITIZE else ["-s"],
         language="c++",

@@ -42,7 +42,9 @@ def test_objects_of_a_killed_compiler_are_compiled_again(project):
     assert [path.read_text() for path in project.rglob("*.o")] == ["complete\n"] * 2
 
 
-@pytest.mark.parametrize(("header", "package"), [("Python.h", "python3-dev"), ("xxhash.h", "libxxhash-dev")])
+@pytest.mark.parametrize(
+    ("header", "package"), [("Python.h", "python3-dev"), ("infiniband/verbs.h", "libibverbs-dev"), ("xxhash.h", "libxxhash-dev")]
+)
 def test_failed_build_names_the_package_of_a_missing_header(project, header, package):
     result = build_with(project, f"echo 'a.h:1:2: fatal error: {header}: No such file or directory' >&2; exit 1")
     assert result.returncode == 1

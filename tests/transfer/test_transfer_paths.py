@@ -42,7 +42,6 @@ from kvferry.errors import (
 from kvferry.handoff import Grant, HandoffReport, PagesReady
 from kvferry.launch.cluster import free_port
 from kvferry.layout import CROSS_LAYER, NHD, DType, Layout
-from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES
 from kvferry.transfer.transports.reconnecting_link import RESUME_SECONDS
@@ -923,10 +922,6 @@ class RoomyAdapters(FullAdapters):
 def test_device_without_free_queue_pairs_falls_back_to_tcp(
     full: str, rig: Rig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    try:
-        require_core()
-    except ConfigError as error:
-        pytest.skip(str(error))
     here = QueueAddress(1, 1, "0000:0000:0000:0000:0000:ffff:7f00:0001", 0, 1024, 16)
     queue = SimpleNamespace(address=lambda gid: here, close=lambda: None)
     monkeypatch.setattr("kvferry.transfer.transports.verbs.sending_queue", lambda adapter, link: queue)

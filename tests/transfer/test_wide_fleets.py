@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.transfer.native.verbs import VerbsLink
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.types import Path
 from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig
@@ -29,8 +28,6 @@ MAX_SPARE_WINDOWS_PER_RANK = 1024
 )
 def test_sending_from_32_to_144_ranks_needs_at_most_64_threads_per_sidecar(tmp_path, path, num_decode_ranks):
     """Each process has all links of one sidecar, and the far ends of the other's. Rings make the full width costly in memory."""
-    if path is Path.RDMA and VerbsLink is None:
-        pytest.skip("the core has no RDMA support")
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 8192:
         pytest.skip("the limit on open files is below 8,192")
     layout = replace(LAYOUT, blocks=NUM_PREFILL_RANKS)

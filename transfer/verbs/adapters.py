@@ -21,7 +21,6 @@ from kvferry.common.logs import shown
 from kvferry.config import PathPolicy
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
-from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.address import MAX_ADDRESSES, PortAddress, PortGid, QueueAddress
 from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.connection import Adapter, count_rails, sending_queue
@@ -77,7 +76,7 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
                 )
             if has_only_efa(ports):  # Installing the missing software would not help.
                 require_supported(ports[0])
-            require_software()
+            choose_binding()
             return _probe_ports(ports, memory)
     except KvferryError as error:
         if policy.paths == (Path.RDMA,):
@@ -86,12 +85,6 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
             instead = ", ".join(path.value for path in policy.paths if path is not Path.RDMA)
             log.warning("RDMA is unavailable, falling back: %s", shown(instead=instead, error=error))
         return ()
-
-
-def require_software() -> None:
-    """Raise ConfigError if this process could not use any RDMA port, because the native core or the host lacks libibverbs."""
-    require_core()
-    choose_binding()
 
 
 def has_ready_port(settings: RdmaSettings) -> bool:
@@ -528,7 +521,6 @@ class Adapters:
         try:
             with translate_errors(f"{port} cannot be set up"):
                 if opened is None:
-                    require_core()
                     require_supported(port)
                     opened = _Opened(Adapter(port))
                     self._joining = [*self._joining, opened]

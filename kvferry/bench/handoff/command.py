@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import track
 
 from kvferry.bench.handoff.baseline import check_checkout
-from kvferry.bench.handoff.config import BenchHandoffConfig, BenchPath
+from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.handoff.ratios import list_ratios
 from kvferry.bench.handoff.report import show
 from kvferry.bench.handoff.results import Case, list_costs, list_rows
@@ -20,7 +20,6 @@ from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.validation import require_memory, require_values
 from kvferry.common.priority import go_first
-from kvferry.transfer.native.verbs import require_core
 from kvferry.types import DevicePath
 
 
@@ -52,8 +51,6 @@ def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) 
 
 def _check_config(config: BenchHandoffConfig) -> None:
     require_values(paths=config.paths, models=config.models, totals=config.totals)
-    if BenchPath.NOOP in config.paths:
-        require_core()
     for path in config.paths:
         find_ports(path.data_path, (), config.rdma)
     check_contenders(config)

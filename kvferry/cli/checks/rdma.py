@@ -12,7 +12,6 @@ from kvferry.cli.checks import fabric
 from kvferry.cli.checks.row import CheckState, Row, missing, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
-from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import choose_binding, explain_installation
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port, discover
@@ -58,26 +57,16 @@ def _check_all(ports: tuple[Port, ...], pool_bytes: int, needed: bool, root: Pat
         port_notes = [replace(_check_port(port), hint="") for port in ports]  # A host can have 32, so advise only once.
         why = f"{EFA_CAUSE}, so staged transfers between hosts will use TCP"
         return [*port_notes, Row(what, CheckState.MISSING, why, EFA_ADVICE, needed)]
-    core = _check_core()
     port_rows = {port: _check_port(port) for port in ports}
     usable = [str(port) for port, row in port_rows.items() if row.state is not CheckState.MISSING]
     locked_memory = _check_locked_memory(pool_bytes, max(1, len(usable)), needed, root)
-    rows = [core, _check_pyverbs(), locked_memory, *_check_gpu_direct(root)]
-    if usable and core.state is CheckState.OK:
+    rows = [_check_pyverbs(), locked_memory, *_check_gpu_direct(root)]
+    if usable:
         verdict = Row(what, CheckState.OK, f"usable ports: {', '.join(usable)}", needed=needed)
     else:
         hint = "Fix the checks above. To accept TCP, pass --require tcp here and --path tcp to the sidecar." if needed else ""
         verdict = Row(what, CheckState.MISSING, "no usable port, so transfers between hosts will use TCP", hint, needed)
     return [*rows, *port_rows.values(), *fabric.examine(ports, root), verdict]
-
-
-def _check_core() -> Row:
-    what = "core for RDMA"
-    try:
-        require_core()
-    except ConfigError as error:
-        return missing(what, error)
-    return Row(what, CheckState.OK, "the native core was built with RDMA support")
 
 
 def _check_pyverbs() -> Row:

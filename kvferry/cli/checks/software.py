@@ -5,25 +5,20 @@ from __future__ import annotations
 import math
 import os
 import re
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 
 from kvferry.cli.checks.row import CheckState, Row
-from kvferry.errors import ConfigError
 
 _ROOT = Path("/")
 
 
 def native_core() -> Row:
-    """Check that the native core loads, and whether it has RDMA."""
+    """Check that the native core loads."""
     try:
-        from kvferry.transfer.native.verbs import require_core
+        import_module("kvferry.transfer.native.verbs")
     except ImportError as error:
         return Row("native core", CheckState.MISSING, str(error), needed=True)
-    try:
-        require_core()
-    except ConfigError:
-        return Row("native core", CheckState.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time")
     return Row("native core", CheckState.OK, "compiled and loaded, with RDMA")
 
 

@@ -44,7 +44,8 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.transports.paths import transports
 from kvferry.transfer.transports.tcp import DEFAULT_MAX_STREAMS, DEFAULT_STREAMS, TcpOptions
 from kvferry.transfer.transports.tcp_rails import TcpRails
-from kvferry.transfer.verbs.adapters import Adapters, allowed_ports, has_ready_port, require_software
+from kvferry.transfer.verbs.adapters import Adapters, allowed_ports, has_ready_port
+from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.device import Port as RdmaPort
 from kvferry.transfer.verbs.device import has_rdma_stack, locate_pci_device
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
@@ -354,7 +355,7 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
         except KvferryError as error:
             if has_ready_port(settings):
                 raise
-            require_software()
+            choose_binding()
             log.warning("waiting for an RDMA port, because --path allows nothing else: %s", error)
             break
         if max_ports is not None and len(ports) > max_ports:

@@ -411,12 +411,6 @@ def test_only_a_failed_required_check_prevents_serving() -> None:
     assert preventing == [(CheckState.MISSING, True)]
 
 
-@pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])
-def test_doctor_reports_whether_the_build_supports_rdma_even_without_a_nic(monkeypatch, link, words):
-    monkeypatch.setattr("kvferry.transfer.native.verbs.VerbsLink", link)
-    assert words in software.native_core().why
-
-
 @pytest.mark.parametrize(
     ("variable", "value", "what"),
     [

@@ -18,8 +18,6 @@ from kvferry.router.payloads.bodies import is_batch, measure_prompt, read, seria
 from kvferry.router.payloads.raw import Raw, outline, release
 from kvferry.router.payloads.spliced import Spliced
 
-pytestmark = pytest.mark.skipif(not native.prompts, reason="needs the native core")
-
 LONG = "x" * 300_000
 SAMPLE = {
     "a": [0, -1.5e-3, 1e30, True, None, {}, []],

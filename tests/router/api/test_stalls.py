@@ -11,10 +11,9 @@ from asyncio.subprocess import PIPE
 import pytest
 
 from kvferry.config import Engine
-from kvferry.router import native
 from tests.fakes.cluster import eventually, serving
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.skipif(not native.prompts, reason="needs the native core")]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 async def measure_pause(peer, url, example):

@@ -4,13 +4,9 @@ import json
 
 import pytest
 
-from kvferry.transfer.native import verbs
 from tests.sim.rails.launcher import launch
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support"),
-]
+pytestmark = pytest.mark.slow
 
 
 def simulate(*arguments):

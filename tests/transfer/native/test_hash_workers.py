@@ -10,8 +10,6 @@ import xxhash
 from kvferry.native import core
 from tests.transfer.transports.transport_rig import wait_until
 
-pytestmark = pytest.mark.skipif(not hasattr(core, "HashWorkers"), reason="the native core is not built")
-
 MEMORY = np.random.default_rng(0).integers(0, 256, 4 << 20, np.uint8)
 
 

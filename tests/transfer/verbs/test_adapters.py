@@ -55,8 +55,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(adapters, "discover", lambda: discover(tmp_path))
     monkeypatch.setattr(adapters, "Adapter", FakeAdapter)
     monkeypatch.setattr(adapters, "sending_queue", lambda adapter: adapter)
-    for needed in ("choose_binding", "require_core"):
-        monkeypatch.setattr(adapters, needed, lambda: None)
+    monkeypatch.setattr(adapters, "choose_binding", lambda: None)
     return tmp_path
 
 

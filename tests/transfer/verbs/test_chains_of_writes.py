@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from kvferry.transfer.native import verbs
 
 post_writes: Any = verbs.post_writes
-pytestmark = pytest.mark.skipif(post_writes is None, reason="the native core, or its part for RDMA, is not built")
 
 MEMORY = 1 << 40
 LOCAL_KEY = 7

@@ -30,7 +30,6 @@ from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.proto.codec import shared
 from kvferry.router.admin.views import readiness
 from kvferry.router.fleet.registry import Registry
-from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs import connection, providers, registration
 from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
 from kvferry.transfer.verbs.address import QueueAddress
@@ -74,10 +73,6 @@ class RdmaError(Exception):
 @pytest.fixture
 def verbs(tmp_path, monkeypatch):
     """A host with one port and a pyverbs that, like version 59, has no ``enums`` module."""
-    try:
-        require_core()
-    except ConfigError as error:
-        pytest.skip(str(error))
     mock = MagicMock()
     package = ModuleType("pyverbs")
     package.__spec__ = ModuleSpec("pyverbs", None)

@@ -3,10 +3,6 @@
 import numpy as np
 import pytest
 
-from kvferry.transfer.native import verbs
-
-pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
-
 GIB = 1 << 30
 PAGE = 4096
 MLX5_MAX_BIND = 2 * GIB

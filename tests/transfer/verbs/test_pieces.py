@@ -22,8 +22,6 @@ from kvferry.transfer.verbs.pieces import MAX_PIECE_BYTES, OVERLAP_BYTES, merge_
 from kvferry.transfer.verbs.routes.peers import KnownPeers
 from tests.transfer.verbs.rdma_machine import add_device
 
-pytestmark = pytest.mark.skipif(PieceTable is None, reason="the native core, or its part for RDMA, is not built")
-
 TERABYTE = 1 << 40
 POOL = np.broadcast_to(np.zeros(1, np.uint8), TERABYTE)
 WHOLE = [(0, TERABYTE)]
@@ -89,7 +87,6 @@ class Host:
         self._numbers = itertools.count()
         monkeypatch.setattr(adapters, "Adapter", self._open)
         monkeypatch.setattr(adapters, "sending_queue", lambda adapter: Device(adapter.port))
-        monkeypatch.setattr(adapters, "require_core", lambda: None)
         monkeypatch.setattr(adapters, "find_node_of_page", lambda _: None)
         monkeypatch.setattr(adapters, "_MAINTAIN_SECONDS", 0)
         self.add_port()

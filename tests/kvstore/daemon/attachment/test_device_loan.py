@@ -13,14 +13,11 @@ from pathlib import Path
 import pytest
 
 from kvferry.kvstore.device_export import ACCEPTED, MAX_FDS, REQUEST, SOCKET_NAME, Description, Loan, export_to_sidecar
-from kvferry.transfer.native import verbs
 from kvferry.workers.device.cache_map import map_cache
 from kvferry.workers.handoff.direct.dmabufs import Export
 from tests.fakes.dmabufs import MemfdDevice
 from tests.support import linux
 from tests.support.daemons import LAYOUT, Daemon, Worker, directory_server, worker_info
-
-pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
 
 CACHE = replace(LAYOUT, layers=MAX_FDS // 2 + 1, blocks=4)
 INFO = replace(worker_info(layout=CACHE), target="")

@@ -19,8 +19,6 @@ from kvferry.router.payloads.bodies import has_final_event
 from kvferry.router.payloads.sse import BlockReader, normalize, split_events
 from tests.fakes import sse
 
-pytestmark = pytest.mark.skipif(Relay is None, reason="the native core is not in use")
-
 OPEN = b'"logprobs":null,"finish_reason":null'
 TOKENS = [
     b'data: {"choices":[{%b}]%b}\n\n' % each

@@ -9,13 +9,10 @@ import msgspec
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.router import native
 from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.payloads.bodies import read
 from tests.fakes.conversations import PATHS, Conversation, list_parts
-
-pytestmark = pytest.mark.skipif(not native.prompts, reason="needs the native core")
 
 
 class Engine:

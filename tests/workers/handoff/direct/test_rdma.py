@@ -8,15 +8,12 @@ import time
 import pytest
 
 from kvferry.errors import KvferryError
-from kvferry.transfer.native import verbs
 from kvferry.types import Path
 from kvferry.workers.handoff.direct import choice, dmabufs, nixl_agent, paths
 from kvferry.workers.handoff.direct.pattern import Pattern
 from tests.support.certificates import Pki
 from tests.support.daemons import Daemon
 from tests.workers.handoff.direct.rdma_ranks import POOL_BYTES, SOURCE, TARGET, Rank, start, wait_until
-
-pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
 
 
 @pytest.fixture
