@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from importlib import import_module, metadata
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 from kvferry.cli.checks.row import CheckState, Row
 
@@ -62,13 +63,9 @@ def gpu(root: Path = _ROOT) -> Row:
 
 
 def _list_requirements(extra: str) -> list[str]:
-    """Return the names of the distributions that a kvferry extra requires."""
-    found = []
-    for line in metadata.requires("kvferry") or []:
-        requirement, _, marker = line.partition(";")
-        if re.search(rf"extra\s*==\s*['\"]{re.escape(extra)}['\"]", marker):
-            found.append(re.split(r"[^A-Za-z0-9._-]", requirement.strip(), maxsplit=1)[0])
-    return found
+    """Return the names of the distributions that a kvferry extra requires on this Python."""
+    requirements = map(Requirement, metadata.requires("kvferry") or [])
+    return [each.name for each in requirements if each.marker and each.marker.evaluate({"extra": extra})]
 
 
 def _is_installed(distribution: str) -> bool:

@@ -434,3 +434,9 @@ def test_long_temporary_directory_passes_because_a_sidecar_avoids_it(monkeypatch
 def test_reserved_huge_pages_count_as_memory_for_the_sidecar(monkeypatch):
     monkeypatch.setattr(memory, "free_huge_pages", lambda _: SimpleNamespace(free=1 << 20, page_bytes=GIB))
     assert memory.available(1 << 50).state is CheckState.OK
+
+
+def test_doctor_ignores_a_package_that_only_another_python_needs(monkeypatch):
+    requirements = ['absent-one; python_version < "3.0" and extra == "router"', 'absent-two; extra == "router"']
+    monkeypatch.setattr(software.metadata, "requires", lambda _: requirements)
+    assert software.packages("router", "the router").why == "the router needs absent-two"
