@@ -25,7 +25,7 @@ from kvferry.kvstore.arena import Arena, create_arena
 from kvferry.kvstore.disk.formats import list_formats
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES
 from kvferry.kvstore.growth import count_room
-from kvferry.kvstore.machine_memory import free_huge_pages, measure_huge_pages, read_limits
+from kvferry.kvstore.machine_memory import free_huge_pages, measure_huge_pages, read_huge_page_limits, read_limits
 from kvferry.kvstore.numa import NumaNode
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ def size_store(num_ranks: int, arena_dir: Path | None = None, root: Path = Path(
     huge = free_huge_pages(root)
     num_free_huge = huge.free * huge.page_bytes
     if arena_dir is not None and _has_huge_pages(arena_dir):
-        # The kernel sets these pages aside when the arena is created, so they must be free now. No cgroup counts them.
+        # The kernel sets these pages aside when the arena is created, so they must be free now.
         bounds = [_share(huge_bytes, num_on_host, "the huge pages"), _share(num_free_huge, num_ranks, "the free huge pages")]
         if (mount := os.statvfs(arena_dir)).f_blocks:
             bounds.append(_share(mount.f_blocks * mount.f_frsize, num_in_job, str(arena_dir)))
@@ -81,9 +81,8 @@ def create_store_arena(
 
     def check_room(nbytes: int, num_reserved: int) -> None:
         on_progress(num_reserved)
-        if has_huge_pages:
-            return
-        room = count_room(read_limits(arena_dir), max_bytes, num_reserved, is_auto=True)
+        limits = read_huge_page_limits() if has_huge_pages else read_limits(arena_dir)
+        room = count_room(limits, max_bytes, num_reserved, is_auto=True)
         if nbytes > max(_TOLERANCE * (num_reserved + room.nbytes), _UNIT_BYTES):
             raise OSError(errno.ENOMEM, room.why)
 

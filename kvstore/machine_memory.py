@@ -15,6 +15,7 @@ from pathlib import Path
 from kvferry.kvstore.growth import Limit
 
 _CAP_IPC_LOCK = 14
+_INITIAL_USER_NAMESPACE = "user:[4026531837]"  # The kernel's PROC_USER_INIT_INO.
 _MIN_SLACK_BYTES = 64 << 20
 
 
@@ -40,8 +41,8 @@ def available_memory(root: Path = Path("/")) -> Available:
     ``root`` is the directory that contains ``proc`` and ``sys``.
     """
     bounds = [Available(_read_meminfo(root).get("MemAvailable", 0), "the machine's available memory")]
-    for directory, maximum, usage in _cgroup_files(root):
-        found = _read_cgroup(directory, maximum, usage)
+    for directory, version in list_cgroups(root, "memory"):
+        found = _read_cgroup(directory, version)
         if found is not None:
             bounds.append(Available(found.free, f"the memory cgroup {directory}"))
     return min(bounds, key=lambda bound: bound.size)
@@ -71,14 +72,38 @@ def measure_huge_pages(root: Path = Path("/")) -> int:
 def count_lockable_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory this process may register with RDMA devices. Each device's registration counts."""
     limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    status = _read_status(root)
-    if limit == resource.RLIM_INFINITY or int(status.get("CapEff", "0"), 16) >> _CAP_IPC_LOCK & 1:
+    if limit == resource.RLIM_INFINITY or may_exceed_memlock(root):
         return sys.maxsize
-    return max(0, limit - (int(status.get("VmPin", "0")) << 10))
+    return max(0, limit - (int(_read_status(root).get("VmPin", "0")) << 10))
+
+
+def may_exceed_memlock(root: Path = Path("/")) -> bool:
+    """Return whether this process has the IPC_LOCK capability in the host's user namespace. In another, it has no effect."""
+    namespace = root / "proc/self/ns/user"
+    if namespace.is_symlink() and str(namespace.readlink()) != _INITIAL_USER_NAMESPACE:
+        return False
+    capabilities = int(_read_status(root).get("CapEff", "0"), 16)
+    return bool(capabilities >> _CAP_IPC_LOCK & 1)
 
 
 def free_huge_pages(root: Path = Path("/")) -> HugePages:
-    """Return the free capacity of the default huge page pool, which is 0 if none is configured."""
+    """Return the pages of the default huge page pool that are free and fit into the cgroups' limits."""
+    pages = _read_huge_page_pool(root)
+    if not pages.free:
+        return pages
+    bounds = [limit.free // pages.page_bytes for limit in read_huge_page_limits(root)]
+    return replace(pages, free=min([pages.free, *bounds]))
+
+
+def read_huge_page_limits(root: Path = Path("/")) -> list[Limit]:
+    """Return the bounds on an arena of huge pages. Cgroups count those only with a mount option, which recent systemd sets."""
+    with contextlib.suppress(OSError):
+        if b"memory_hugetlb_accounting" in (root / "proc/self/mounts").read_bytes():
+            return _read_cgroup_limits(root)
+    return []
+
+
+def _read_huge_page_pool(root: Path) -> HugePages:
     info = _read_meminfo(root)
     return HugePages(info.get("Hugepagesize", 0), max(0, info.get("HugePages_Free", 0) - info.get("HugePages_Rsvd", 0)))
 
@@ -86,7 +111,7 @@ def free_huge_pages(root: Path = Path("/")) -> HugePages:
 def _read_host_limit(root: Path) -> Limit:
     info = _read_meminfo(root)
     huge_bytes = measure_huge_pages(root)
-    huge = free_huge_pages(root)
+    huge = _read_huge_page_pool(root)
     # Stores may have all huge pages. What they have beyond half of those counts against their half of the other memory.
     num_excess = max(0, huge_bytes // 2 - huge.free * huge.page_bytes)
     stored = info.get("Shmem", 0) + num_excess
@@ -96,8 +121,8 @@ def _read_host_limit(root: Path) -> Limit:
 def _read_cgroup_limits(root: Path) -> list[Limit]:
     host_bytes = _read_meminfo(root).get("MemTotal", 0)
     limits = []
-    for directory, maximum, usage in _cgroup_files(root):
-        limit = _read_cgroup(directory, maximum, usage)
+    for directory, version in list_cgroups(root, "memory"):
+        limit = _read_cgroup(directory, version)
         if limit is not None and limit.total < host_bytes:
             limits.append(limit)
     return limits
@@ -143,12 +168,6 @@ def _read_meminfo(root: Path) -> dict[str, int]:
     return values
 
 
-def _cgroup_files(root: Path) -> list[tuple[Path, str, str]]:
-    """Return (directory, limit file name, usage file name) for each enclosing memory cgroup, innermost first."""
-    names = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
-    return [(directory, *names[version]) for directory, version in list_cgroups(root, "memory")]
-
-
 def list_cgroups(root: Path, controller: str) -> list[tuple[Path, int]]:
     """Return the directory and the version of each cgroup in which ``controller`` may limit this process, innermost first."""
     try:
@@ -171,13 +190,23 @@ def _ancestors(mount: Path, path: str) -> list[Path]:
     return [inner, *(parent for parent in inner.parents if parent.is_relative_to(mount))]
 
 
-def _read_cgroup(directory: Path, maximum: str, usage: str) -> Limit | None:
+def _read_cgroup_bound(directory: Path, version: int) -> int | None:
+    """Return the usage above which the kernel kills a cgroup's processes or, with ``memory.high``, throttles them."""
+    bounds = []
+    for name in ("memory.max", "memory.high") if version == 2 else ("memory.limit_in_bytes",):
+        with contextlib.suppress(OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
+            bounds.append(int((directory / name).read_text()))
+    return min(bounds, default=None)
+
+
+def _read_cgroup(directory: Path, version: int) -> Limit | None:
     """Return a cgroup's limit, counting reclaimable page cache as free, or None if it has none."""
+    if (limit := _read_cgroup_bound(directory, version)) is None:
+        return None
     try:
-        limit = int((directory / maximum).read_text())
-        used = int((directory / usage).read_text())
+        used = int((directory / ("memory.current" if version == 2 else "memory.usage_in_bytes")).read_text())
         stat = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
-    except (OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
+    except (OSError, ValueError):
         return None
     # Active page cache counts as reclaimable too, because weights that several ranks have read are on the active list. Neither
     # list includes shared memory, tmpfs files or locked pages.
@@ -185,4 +214,5 @@ def _read_cgroup(directory: Path, maximum: str, usage: str) -> Limit | None:
     # In cgroup v1, only the total_* fields include child cgroups.
     reclaimable = sum(int(stat.get(f"total_{name}", stat.get(name, 0))) for name in names)
     free = max(0, limit - max(0, used - reclaimable))
-    return Limit("the cgroup's memory limit", limit, free, int(stat.get("total_shmem", stat.get("shmem", 0))))
+    stored = int(stat.get("total_shmem", stat.get("shmem", 0))) + int(stat.get("hugetlb", 0))
+    return Limit("the cgroup's memory limit", limit, free, stored)

@@ -12,6 +12,7 @@ from kvferry.cli.checks import fabric
 from kvferry.cli.checks.row import CheckState, Row, missing, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
+from kvferry.kvstore.machine_memory import may_exceed_memlock
 from kvferry.transfer.verbs.binding import choose_binding, explain_installation
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port, discover
@@ -22,7 +23,6 @@ from kvferry.transfer.verbs.selection import list_expected_ports, select_ports
 from kvferry.transfer.verbs.trial import refusal_of_dma_bufs, write_and_read
 
 _ROOT = Path("/")
-_CAP_IPC_LOCK = 14
 _SOFT_ROCE = "rxe"
 _EXAMPLE_PEER = IPv4Address("192.0.2.1")
 """A placeholder for GID selection. It is never contacted."""
@@ -81,7 +81,7 @@ def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Pa
     """Check that the locked-memory limit allows registering an arena on every port. The kernel counts each registration."""
     what = "locked memory"
     _, limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)  # The daemon raises its soft limit to the hard one.
-    if limit == resource.RLIM_INFINITY or _has_ipc_lock(root):
+    if limit == resource.RLIM_INFINITY or may_exceed_memlock(root):
         return Row(what, CheckState.OK, "unlimited")
     why = f"limited to {shown_bytes(limit)}; the block pools need {shown_bytes(pool_bytes * num_ports)}"
     if num_ports > 1:
@@ -90,12 +90,6 @@ def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Pa
         return Row(what, CheckState.OK, why)
     hint = "Run `ulimit -l unlimited` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker, rdma.enabled for Helm)."
     return Row(what, CheckState.MISSING, why, hint, needed)
-
-
-def _has_ipc_lock(root: Path) -> bool:
-    """Return whether this process has the IPC_LOCK capability, which lifts the locked-memory limit."""
-    lines = (root / "proc/self/status").read_text().splitlines()
-    return any(int(line.split()[1], 16) >> _CAP_IPC_LOCK & 1 for line in lines if line.startswith("CapEff:"))
 
 
 def _check_gpu_direct(root: Path) -> list[Row]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvferry.kvstore.arena import Arena
 from kvferry.kvstore.growth import Limit
-from kvferry.kvstore.machine_memory import read_limits
+from kvferry.kvstore.machine_memory import read_huge_page_limits, read_limits
 from kvferry.kvstore.numa import NumaNode
 from kvferry.kvstore.populating import drop_priority
 from kvferry.transfer.regions import Regions
@@ -41,10 +41,9 @@ class ArenaBacking:
         self._is_closed = False
 
     def read_limits(self) -> list[Limit]:
-        if self._has_huge_pages:  # The kernel has set them aside already.
-            return []
+        limits = read_huge_page_limits() if self._has_huge_pages else read_limits(self.arena_dir)
         num_staging = self.count_staging()
-        return [replace(limit, stored=max(0, limit.stored - num_staging)) for limit in read_limits(self.arena_dir)]
+        return [replace(limit, stored=max(0, limit.stored - num_staging)) for limit in limits]
 
     def reserve(self, ranges: Sequence[range]) -> None:
         """Give memory to all ``ranges``, or to none and raise OSError."""
