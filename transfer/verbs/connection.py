@@ -68,12 +68,12 @@ _BASE_ACCESS = constants.IBV_ACCESS_LOCAL_WRITE | constants.IBV_ACCESS_RELAXED_O
 _open_adapters: set[Adapter] = set()
 
 
-def allow_cleanup_after_removal() -> None:
-    """Let libibverbs free the queue pairs and other objects of a removed device, which by default fails with EIO.
-
-    This sets an environment variable for libibverbs, so call it before the process first uses that library.
-    """
+def configure_libibverbs() -> None:
+    """Set the environment variables of libibverbs. Call this before the process first uses that library."""
+    # Freeing the queue pairs and other objects of a removed device otherwise fails with EIO.
     os.environ.setdefault("RDMAV_ALLOW_DISASSOC_DESTROY", "1")
+    # With RDMAV_FORK_SAFE, rdma-core up to 50 calls madvise() on each registered range, which must be aligned to its page size.
+    os.environ.setdefault("RDMAV_HUGEPAGES_SAFE", "1")
 
 
 def count_rails() -> Counter[str]:
@@ -111,7 +111,7 @@ class Adapter:
     """
 
     def __init__(self, port: Port) -> None:
-        allow_cleanup_after_removal()
+        configure_libibverbs()
         self.verbs, _ = choose_binding()
         # Use kvferry's own binding for a renamed device, because pyverbs finds devices only by the old names that libibverbs has
         # cached.
@@ -135,7 +135,7 @@ class Adapter:
             self.max_sends = min(self.limits.wr, self.limits.cqe)
             self.refresh(port)
             if not port.settings.uses_region_keys:
-                self._require_memory_windows()
+                self._require_memory_windows(device.device_cap_flags)
             cleanup.pop_all()
         _open_adapters.add(self)
 
@@ -166,21 +166,27 @@ class Adapter:
             )
         return max(found, key=table.__getitem__)
 
-    def _require_memory_windows(self) -> None:
+    def _require_memory_windows(self, capabilities: int) -> None:
         """Raise ConfigError unless the device supports type 2 memory windows.
 
-        This allocates one as a test, because some drivers, such as bnxt_re, advertise windows that only the kernel can use.
+        Both checks are needed: irdma allocates windows of a type that an E810 does not advertise, and bnxt_re advertises
+        windows that only the kernel can use.
         """
+        if not capabilities & (constants.IBV_DEVICE_MEM_WINDOW_TYPE_2A | constants.IBV_DEVICE_MEM_WINDOW_TYPE_2B):
+            raise self._explain_missing_windows("the device does not advertise them")
         try:
             self.verbs.MW(self.pd, constants.IBV_MW_TYPE_2).close()
         except self.verbs.PyverbsRDMAError as error:
             if error.error_code == errno.ENOMEM:
                 raise
-            raise ConfigError(
-                f"{self.port} has no type 2 memory windows",
-                why=f"kvferry needs them to confine a sender to its grants ({error})",
-                hint="If all sidecars are trusted, set --rdma-protection region. Otherwise use --path tcp.",
-            ) from error
+            raise self._explain_missing_windows(str(error)) from error
+
+    def _explain_missing_windows(self, cause: str) -> ConfigError:
+        return ConfigError(
+            f"{self.port} has no type 2 memory windows",
+            why=f"kvferry needs them to confine a sender to its grants ({cause})",
+            hint="If all sidecars are trusted, set --rdma-protection region. Otherwise use --path tcp.",
+        )
 
     def register(self, address: int, nbytes: int, *, readable: bool, writable: bool = False) -> Any:
         """Register mapped memory and return its pyverbs MR. ``readable`` and ``writable`` apply to any peer with the rkey.

@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Sequence
 
-from kvferry.transfer.verbs.connection import allow_cleanup_after_removal
+from kvferry.transfer.verbs.connection import configure_libibverbs
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.libibverbs import objects
 
@@ -70,7 +70,7 @@ class PortEvents:
         ``ports``, but libibverbs no longer lists it. This method closes it and leaves its ports out of the result.
         """
         if ports and self._netlink is None:
-            allow_cleanup_after_removal()
+            configure_libibverbs()
             self._netlink = open_netlink()
         self._seen &= {port.instance for port in ports}
         with contextlib.suppress(*_LIBRARY_ERRORS):

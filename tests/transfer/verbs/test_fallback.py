@@ -34,7 +34,7 @@ from kvferry.transfer.verbs import connection, providers, registration
 from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.connection import Adapter, sending_queue
-from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE
+from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE, IBV_DEVICE_MEM_WINDOW_TYPE_2B
 from kvferry.transfer.verbs.device import discover
 from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.served import ServedRail
@@ -85,6 +85,7 @@ def verbs(tmp_path, monkeypatch):
     mock.device.Context.return_value = mock.context
     limits = ("sge", "qp_wr", "cqe", "qp_rd_atom", "qp_init_rd_atom", "qp", "cq", "mr", "mr_size", "mw")
     mock.context.query_device.return_value = SimpleNamespace(**{f"max_{name}": 8192 for name in limits})
+    mock.context.query_device.return_value.device_cap_flags = IBV_DEVICE_MEM_WINDOW_TYPE_2B
     mock.context.query_port.return_value = SimpleNamespace(lid=0, active_mtu=5)
     mock.qp.QPInitAttr.return_value.max_inline_data = 128
     mock.qp.QP.return_value = mock.pair
@@ -217,6 +218,21 @@ def test_doctor_reports_an_error_in_any_step_of_verbs_setup(step, verbs, capsys)
         rows = [row for row in json.loads(capsys.readouterr().out)["rows"] if row["what"].startswith("RDMA")]
         assert {row["state"] for row in rows} == {"missing"}
         assert "TypeError: injected" in rows[0]["why"]
+
+
+def test_nic_that_allocates_windows_but_advertises_only_type_1_is_refused_with_the_setting(verbs, caplog):
+    verbs.context.query_device.return_value.device_cap_flags = 1 << 17  # As irdma reports for an E810.
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    assert "--rdma-protection region" in caplog.text
+    assert allowed_ports(PathPolicy.AUTO, MEMORY, RdmaSettings(protection=Protection.REGION))
+
+
+def test_libibverbs_learns_of_huge_pages_before_a_device_is_opened(verbs, monkeypatch):
+    monkeypatch.delenv("RDMAV_HUGEPAGES_SAFE", raising=False)
+    seen = []
+    verbs.device.Context.side_effect = lambda **_: seen.append(os.environ.get("RDMAV_HUGEPAGES_SAFE")) or verbs.context
+    assert allowed_ports(PathPolicy.AUTO, MEMORY)
+    assert set(seen) == {"1"}
 
 
 def test_nic_without_memory_windows_is_used_only_if_the_rdma_protection_flag_is_set_to_region(verbs, caplog):

@@ -42,7 +42,7 @@ class IbvDeviceAttr(Structure):
     _fields_ = (
         ("_0", c_uint64 * 10),
         *_declare(c_uint64, "max_mr_size page_size_cap"),
-        *_declare(c_int, "_1 _2 _3 max_qp max_qp_wr _4 max_sge _5 max_cq max_cqe max_mr _6"),
+        *_declare(c_int, "_1 _2 _3 max_qp max_qp_wr device_cap_flags max_sge _5 max_cq max_cqe max_mr _6"),
         *_declare(c_int, "max_qp_rd_atom _7 _8 max_qp_init_rd_atom _9 _10 _11 _12 max_mw"),
         ("_13", c_int * 12),
     )

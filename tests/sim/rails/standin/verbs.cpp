@@ -127,6 +127,7 @@ int ibv_close_device(ibv_context* context) {
 
 int ibv_query_device(ibv_context* context, ibv_device_attr* out) {
     if (is_refused(use<Context>(context).nic)) return EIO;
+    out->device_cap_flags = IBV_DEVICE_MEM_WINDOW | IBV_DEVICE_MEM_WINDOW_TYPE_2B;
     out->max_mr_size = UINT64_MAX;
     out->max_qp = out->max_cq = out->max_mr = out->max_mw = 1 << 18;
     out->max_qp_wr = out->max_cqe = 1 << 15;
