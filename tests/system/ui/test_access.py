@@ -1,5 +1,6 @@
 """Keys, cross-site requests, the content security policy, and a router that is empty or gone."""
 
+import signal
 import subprocess
 import sys
 
@@ -145,5 +146,10 @@ def test_dashboard_handles_sign_in_warnings_empty_views_and_a_router_outage(brow
         ui.page.route("**/admin/api/*", lambda route: route.fulfill(status=502, body="Bad Gateway"))
         expect(ui.page.get_by_role("alert")).to_contain_text("A proxy cannot reach the router")
         ui.page.unroute("**/admin/api/*")
+        expect(ui.page.get_by_role("button", name="Live")).to_be_visible()
+        process.send_signal(signal.SIGSTOP)
+        expect(ui.page.get_by_role("button", name="Live")).to_be_hidden(timeout=25_000)  # A call times out after 30 s.
+        process.send_signal(signal.SIGCONT)
+        expect(ui.page.get_by_role("button", name="Live")).to_be_visible()
         process.kill()
         expect(ui.page.get_by_role("alert")).to_contain_text("The router is not responding. The data below is out of date.")

@@ -1,6 +1,6 @@
 import { useLayoutEffect, useState } from "preact/hooks";
 import { Store, useStore } from "../lib/store";
-import { type ApiError, call, type Method, type RequestOf, type ResponseOf, toApiError } from "./client";
+import { ApiError, call, type Method, type RequestOf, type ResponseOf, toApiError } from "./client";
 
 const MIN_REFRESH_SECONDS = 2;
 
@@ -27,6 +27,8 @@ interface Options {
   keepPrevious?: boolean;
   intervalSeconds?: number;
   ignorePause?: boolean;
+  /** Report an outage once a call has taken this long. Its response still counts. */
+  overdueSeconds?: number;
 }
 
 /** Polls a method while the component is mounted and the tab is visible. An undefined request disables the query. */
@@ -43,16 +45,22 @@ export function useQuery<M extends Method>(
     let isCurrent = true;
     let timer: number | undefined;
 
+    function report(error: ApiError) {
+      const isOutage = error.status === 0 || error.status >= 500;
+      if (isCurrent) setResult((last) => ({ id, error, data: isOutage && last.id === id ? last.data : undefined }));
+    }
+
     async function poll(shouldLoad: boolean) {
       if (!request) return;
+      const overdue = new ApiError(0, "The router is not responding.");
+      const alarm = options.overdueSeconds && setTimeout(report, options.overdueSeconds * 1000, overdue);
       try {
         const data = shouldLoad && (await call(method, request));
         if (isCurrent && data) setResult({ id, data });
       } catch (cause) {
-        const error = toApiError(cause);
-        const isOutage = error.status === 0 || error.status >= 500;
-        if (isCurrent) setResult((last) => ({ id, error, data: isOutage && last.id === id ? last.data : undefined }));
+        report(toApiError(cause));
       }
+      clearTimeout(alarm);
       const seconds = options.intervalSeconds ?? getRefreshSeconds();
       if (isCurrent) timer = setTimeout(() => poll(options.ignorePause || isLive()), seconds * 1000);
     }

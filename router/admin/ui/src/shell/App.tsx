@@ -17,6 +17,7 @@ import { TopBar } from "./TopBar";
 import { VIEWS } from "./views";
 import { SecurityDialog, Warnings } from "./Warnings";
 
+const OVERDUE_SECONDS = 5;
 const SESSION_REFRESH_SECONDS = 15;
 
 function CurrentView() {
@@ -45,7 +46,7 @@ function CurrentDialog({ session }: { session?: GetSessionResponse }) {
 function Dashboard() {
   const session = useQuery("GetSession", {}, { intervalSeconds: SESSION_REFRESH_SECONDS });
   const isLocked = session.error?.isDenied;
-  const cluster = useQuery("GetCluster", isLocked ? undefined : {});
+  const cluster = useQuery("GetCluster", isLocked ? undefined : {}, { overdueSeconds: OVERDUE_SECONDS });
   const listing = useQuery("ListInstances", isLocked ? undefined : { pageSize: MAX_PAGE_SIZE });
   const error = cluster.error ?? listing.error ?? session.error;
   const isLoaded = Boolean(session.data && cluster.data && listing.data);
