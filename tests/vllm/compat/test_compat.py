@@ -61,8 +61,9 @@ from vllm.v1.worker.gpu_worker import Worker
 from kvferry.workers.engine_check import find_missing
 from kvferry.workers.features import feature_set
 from kvferry.workers.features.declarations import FeatureUnavailableError, list_needs
-from kvferry.workers.vllm.features import ADAPTER, Place
+from kvferry.workers.vllm.features import ADAPTER
 from kvferry.workers.vllm.compat import check
+from kvferry.workers.vllm.compat.names import Place
 from kvferry.workers.vllm_plugin import register
 from tests.support.engine_names import losses
 
@@ -87,7 +88,7 @@ found["loses experts"] = [
 logging.getLogger("kvferry").setLevel(logging.WARNING)  # A preloaded library has raised the root level.
 logging.getLogger("kvferry").addHandler(handler := logging.Handler())
 handler.emit = lambda record: found["warnings"].append(record.getMessage())
-with patch.object(check, "ADAPTER", replace(ADAPTER, tested=("0.30",))):
+with patch.object(check, "CORE", replace(check.CORE, tested=("0.30",))):
     import kvferry.workers.vllm.connector
     check.check_scheduler()
     check.check_worker()
