@@ -64,7 +64,11 @@ class CutProxy:
             if not self.accepting:
                 near.close()
                 continue
-            far = socket.create_connection(self._target)
+            try:
+                far = socket.create_connection(self._target)
+            except OSError:  # The target has stopped, and its peer is reconnecting.
+                near.close()
+                continue
             self._pairs.append((near, far))
             self.sources.append(source)
             self.forwarded.append(0)
