@@ -13,7 +13,9 @@ _FILES = (
     *("scripts/version.py", "kvferry/__init__.py", "kvferry/common/values.py"),
     "kvferry/common/version.py",
 )
-_ENVIRONMENT = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1", "CXX": "false"}  # The core is not built.
+# The core's sources are not copied, so the compiler only has to create its output.
+_COMPILER = Path(__file__).with_name("empty-compiler")
+_ENVIRONMENT = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1", "CXX": str(_COMPILER)}
 
 
 def run(*command, cwd=None, **variables):

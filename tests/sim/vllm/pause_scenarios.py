@@ -80,6 +80,9 @@ async def loaded_request_loses_its_blocks_to_a_reset(world, send, prefill, decod
 
 @_scenario(_ENGINE, _DECODE)
 async def queued_request_of_a_paused_instance_releases_its_kv(world, send, prefill, decode):
+    # This opens the channel, whose handshake runs on a thread that the simulation may start a second late.
+    known = await send(prefill, "known-p", Job([1, 2], 1), dict(_PREFILL)).done
+    await send(decode, "known-d", Job([1, 2], 1), dict(known.params)).done
     await _control(world, decode, decode.core.pause_scheduler, "keep", False)
     first = await send(prefill, "p", Job(_draw_prompt(0), 1), dict(_PREFILL)).done
     response = send(decode, "d", Job(_draw_prompt(0), 3), first.params)

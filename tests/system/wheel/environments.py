@@ -18,7 +18,7 @@ PYTHON = os.environ.get("KVFERRY_TEST_PYTHON", sys.executable)
 IS_OLDEST = os.environ.get("KVFERRY_TEST_VERSIONS") == "oldest"
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 # The first two are separate because a dependency of another extra can narrow a range and hide that it is wrong.
-EXTRAS = {"base": (), "router": ("router",), "full": ("router", "worker", "redis", "object", "otel", "certs", "sim")}
+EXTRAS = {"base": (), "router": ("router",), "full": ("router", "worker", "redis", "object", "otel", "sim")}
 
 
 class Environment:
@@ -28,6 +28,7 @@ class Environment:
         self.home = home
         self.python = home / "venv/bin/python"
         self.variables = {"PATH": f"{home}/venv/bin", "HOME": str(home), "HF_HUB_OFFLINE": "1"}
+        self.variables["KVFERRY_STATE_DIR"] = str(home.parent / "state")  # The environments belong to one user.
         subprocess.run([python, "-m", "venv", "--without-pip", home / "venv"], check=True)
 
     def install(self, *requirements):
