@@ -61,7 +61,8 @@ class Cipher:
         self._incoming.write(data)
         parts = []
         with contextlib.suppress(ssl.SSLWantReadError):
-            while part := self._tls.read(_MAX_RECORD_BYTES):
+            # OpenSSL takes one record at a time from the BIO. Asking it for one more would cost an exception on every message.
+            while self._incoming.pending and (part := self._tls.read(_MAX_RECORD_BYTES)):
                 parts.append(part)
         return b"".join(parts)
 
