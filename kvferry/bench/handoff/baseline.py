@@ -9,32 +9,22 @@ from pathlib import Path
 
 from kvferry.errors import ConfigError
 
-_DRIVERS = Path("kvferry/bench/handoff/drivers")
-
 
 def check_checkout(checkout: Path) -> None:
-    """Raise ConfigError unless the drivers can run on ``checkout``."""
+    """Raise ConfigError unless ``checkout`` can run this benchmark."""
     what = f"cannot use {checkout} as --baseline"
-    if not (checkout / _DRIVERS.parent / "noop.py").is_file():
+    if not (checkout / "kvferry/bench/handoff/noop.py").is_file():
         raise ConfigError(what, why="it is not a checkout of kvferry that has `bench handoff`")
     if not any(checkout.glob("*/native/_core*.so")):  # Releases have it under transfer/.
         raise ConfigError(what, why="its native core is not built", hint="Run `python setup.py build_ext --inplace` there.")
 
 
 @contextlib.contextmanager
-def importing_from(checkout: Path, directory: Path) -> Iterator[None]:
-    """Make processes that are spawned in this block import kvferry from ``checkout``, except for this checkout's drivers.
-
-    They inherit ``sys.path``, which leads to a tree of symbolic links in ``directory``.
-    """
-    (directory / _DRIVERS.parent).mkdir(parents=True)
-    (directory / _DRIVERS).symlink_to(Path(__file__).with_name(_DRIVERS.name))
-    for package in _DRIVERS.parents[:-1]:
-        for entry in (checkout.resolve() / package).iterdir():
-            if not (link := directory / package / entry.name).exists():
-                link.symlink_to(entry)
-    sys.path.insert(0, str(directory))
+def importing_from(checkout: Path) -> Iterator[None]:
+    """Make processes that are spawned in this block import kvferry from ``checkout``. They inherit ``sys.path``."""
+    entry = str(checkout.resolve())
+    sys.path.insert(0, entry)
     try:
         yield
     finally:
-        sys.path.remove(str(directory))
+        sys.path.remove(entry)

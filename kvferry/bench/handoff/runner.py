@@ -133,7 +133,7 @@ class _Contest:
         directory.mkdir()
         layout = _build_layout(self._config, self._model, contender)
         checkout = self._config.baseline if contender.impl == BASELINE else None
-        with importing_from(checkout, directory / "python") if checkout else contextlib.nullcontext():
+        with importing_from(checkout) if checkout else contextlib.nullcontext():
             return Instances(self._config, self._path, layout, directory, contender)
 
     def _create_case(self, num_blocks: int) -> Case:

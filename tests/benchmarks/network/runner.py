@@ -94,7 +94,7 @@ def _run_rounds(
     with contextlib.ExitStack() as stack:
         network = stack.enter_context(create_network(SHAPES[link], config.link_rate))
         if config.baseline and contender.impl == BASELINE:
-            stack.enter_context(importing_from(config.baseline, directory / "python"))
+            stack.enter_context(importing_from(config.baseline))
         fleet = Fleet(config, contender, _build_layout(config, jobs), network, directory)
         stack.callback(fleet.close)
         greeting = Job(arrival=0.0, num_blocks=1, link_seconds=0.0)  # It opens a sender's connections.

@@ -21,7 +21,6 @@ from kvferry.bench.handoff.samples import Contender, Dispatch, Sample
 from kvferry.bench.handoff.targets import check_targets
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.cli import main
-from tests.support import released
 
 ROOT = Path(__file__).parents[3]
 
@@ -96,27 +95,15 @@ def test_performance_targets_are_judged_by_the_worst_result_among_models_and_sid
     assert [(target.value, target.is_met) for target in check_targets(64 << 20, rows)] == verdicts
 
 
-def test_baseline_run_imports_the_old_checkout_except_for_the_benchmark_drivers(tmp_path):
-    package = tmp_path / "checkout/kvferry"
-    (package / "bench/handoff/drivers").mkdir(parents=True)
-    for name in ("__init__", "bench/__init__", "bench/handoff/__init__", "bench/handoff/noop", "bench/handoff/drivers/meter"):
-        (package / f"{name}.py").touch()
-    code = "from kvferry.bench.handoff import noop; from kvferry.bench.handoff.drivers.meter import Meter; print(noop.__file__)"
-    with importing_from(package.parent, tmp_path / "links"):
+def test_processes_of_a_baseline_import_its_checkout(tmp_path):
+    package = tmp_path / "kvferry"
+    package.mkdir()
+    (package / "__init__.py").touch()
+    code = "import kvferry; print(kvferry.__file__)"
+    with importing_from(tmp_path):
         found = subprocess.check_output([sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)
-    assert Path(found.strip()).resolve() == package / "bench/handoff/noop.py"
-    assert str(tmp_path / "links") not in sys.path
-
-
-@pytest.mark.slow
-@pytest.mark.extended
-def test_benchmark_rank_driver_can_be_imported_with_the_release_as_the_baseline(tmp_path):
-    checkout = tmp_path / "checkout"
-    prefix = released.check_out(checkout, released.LATEST)
-    code = "import inspect; from kvferry.bench.handoff.drivers import rank; print(inspect.getfile(rank.TransferAgent))"
-    with importing_from(checkout, tmp_path / "links"):
-        found = subprocess.check_output([*prefix, sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)
-    assert Path(found.strip()).resolve().is_relative_to(checkout)
+    assert Path(found.strip()) == package.resolve() / "__init__.py"
+    assert str(tmp_path.resolve()) not in sys.path
 
 
 @pytest.mark.parametrize(("flag", "message"), [("--baseline=/nowhere", "not a checkout"), ("--totals=100TiB", "fit in memory")])

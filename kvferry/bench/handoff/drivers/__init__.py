@@ -2,8 +2,8 @@
 
 ``concurrent`` is a rank with many hand-offs in flight.
 
-With ``--baseline``, this package also runs on top of another checkout of kvferry. So it imports kvferry only by released names,
-and its messages hold only enums, built-in types and its own types.
+With ``--baseline``, this checkout commands another checkout's copy of this package. So its messages hold only enums, built-in
+types and its own types.
 
 Read ``rank.py`` first.
 """
