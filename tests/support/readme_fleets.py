@@ -7,14 +7,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from importlib import metadata
 
 from tests.support.sites import Site, SiteHost
 from tests.vllm.support.readme import read_router_command
 
 KVFERRY = (sys.executable, "-m", "kvferry.cli")
 
-_ROOT = Path(__file__).parents[2]
 _LIFETIME_SECONDS = 30
 _SHORTEN_LIFETIME = f"""
 import datetime, sys
@@ -44,6 +43,7 @@ class ReadmeFleet:
         self.directory = f"{self.head.ip}:7000"
         self.url = f"http://{self.head.ip}:8080"
         self._arguments = read_router_command(self.directory)
+        self._packages = self.head.folder / "packages"
         if has_redis:
             self._add_redis()
         self._environment = os.environ | {"KVFERRY_STATE_DIR": str(self.head.folder / "state")}
@@ -54,13 +54,7 @@ class ReadmeFleet:
 
     def admit(self, environment: Mapping[str, str]) -> dict[str, str]:
         """Return an engine's environment with the token, and with the Redis client that the engines' own environments lack."""
-        packages = self.head.folder / "packages"
-        if not packages.exists():
-            packages.mkdir()
-            for name in ("redis", "async_timeout"):
-                for source in _ROOT.glob(f".venv-engine/lib/*/site-packages/{name}"):
-                    (packages / name).symlink_to(source)
-        paths = filter(None, (environment.get("PYTHONPATH"), str(packages)))
+        paths = filter(None, (environment.get("PYTHONPATH"), str(self._packages)))
         return {**environment, "KVFERRY_TOKEN": self.token, "PYTHONPATH": os.pathsep.join(paths)}
 
     def restart_router(self) -> None:
@@ -86,6 +80,9 @@ class ReadmeFleet:
         return all(f"issued a certificate to {host.ip}," in logs for host in hosts)
 
     def _add_redis(self) -> None:
+        pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={self._packages}")
+        # The Redis client needs async-timeout before Python 3.11.3, and engines may have Debian's 3.11.2.
+        subprocess.run([*pip, f"redis=={metadata.version('redis')}", "async-timeout"], check=True)
         host = self.site.add_host("redis")
         host.start("redis-server", "--bind", host.ip, "--requirepass", "secret", "--save", "", "--dir", host.folder)
         self.heads.append(self.site.add_host("other-head"))
