@@ -78,7 +78,7 @@ async def test_ca_and_certificate_rotation_loses_no_request(cluster, tmp_path):
     assert load.failures == []
     assert ssl.get_server_certificate((cluster.routers[0].ip, HTTP)) == (tmp_path / "https/tls.crt").read_text()
     async with old.open_channel("admin", f"{cluster.instances[0].ip}:{CONTROL}", "sidecar") as channel:
-        with pytest.raises(PeerUnavailableError, match="trusted CA"):
+        with pytest.raises(PeerUnavailableError, match="from the same CA"):
             await rpc.call(channel, api.GET_STATUS, Empty(), SECONDS, "sidecar")
 
 
