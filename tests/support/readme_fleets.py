@@ -7,7 +7,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from importlib import metadata
+from pathlib import Path
+
+import redis
 
 from tests.support.sites import Site, SiteHost
 from tests.vllm.support.readme import read_router_command
@@ -80,9 +82,10 @@ class ReadmeFleet:
         return all(f"issued a certificate to {host.ip}," in logs for host in hosts)
 
     def _add_redis(self) -> None:
-        pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={self._packages}")
-        # The Redis client needs async-timeout before Python 3.11.3, and engines may have Debian's 3.11.2.
-        subprocess.run([*pip, f"redis=={metadata.version('redis')}", "async-timeout"], check=True)
+        self._packages.mkdir()
+        (self._packages / "redis").symlink_to(Path(redis.__file__).parent)
+        # The client imports this package before Python 3.11.3, and engines may have Debian's 3.11.2.
+        (self._packages / "async_timeout.py").write_text("from asyncio import timeout\n")
         host = self.site.add_host("redis")
         host.start("redis-server", "--bind", host.ip, "--requirepass", "secret", "--save", "", "--dir", host.folder)
         self.heads.append(self.site.add_host("other-head"))

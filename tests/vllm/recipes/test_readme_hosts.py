@@ -52,4 +52,4 @@ def test_engines_join_with_the_token_outlast_their_routers_and_certificates_and_
         output = fleet.run_command("weights", "step-1", f"--checkpoint={checkpoint}")
         assert output.splitlines()[-1] == "2 of 2 instances have step-1", output
         fleet.restart_router()
-        assert "'step-1' is still wanted" in fleet.head.log.read_text()
+        site.wait_for(lambda: "tiny: step-1 is wanted" in fleet.run_command("weights"))
