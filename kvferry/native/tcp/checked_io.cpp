@@ -22,8 +22,6 @@ namespace {
 
 // Linux's limit per system call (IOV_MAX).
 constexpr size_t kMaxIovecs = 1024;
-// A system call moves about this much, so that its bytes are still in the L2 cache when they are hashed.
-constexpr size_t kCallBytes = 128 << 10;
 constexpr size_t kDiscardBytes = 64 << 10;
 // A body up to this size is hashed before it is sent, which saves the system call that would send its digest.
 constexpr uint64_t kMaxPrehashedBytes = 64 << 10;
@@ -34,20 +32,13 @@ void hash_part(RunningDigest& running, iovec part) {
 }
 
 void append_part(std::vector<iovec>& parts, const void* data, size_t nbytes) {
-    auto* start = static_cast<uint8_t*>(const_cast<void*>(data));
-    for (size_t offset = 0; offset < nbytes; offset += kCallBytes)
-        parts.push_back({start + offset, std::min(kCallBytes, nbytes - offset)});
+    if (nbytes) parts.push_back({const_cast<void*>(data), nbytes});
 }
 
 msghdr describe_parts(std::vector<iovec>& parts, size_t first, size_t end) {
     msghdr message{};
     message.msg_iov = parts.data() + first;
-    size_t max_parts = std::min(kMaxIovecs, end - first);
-    size_t nbytes = 0;
-    while (message.msg_iovlen < max_parts && nbytes < kCallBytes) {
-        nbytes += message.msg_iov[message.msg_iovlen].iov_len;
-        ++message.msg_iovlen;
-    }
+    message.msg_iovlen = std::min(kMaxIovecs, end - first);
     return message;
 }
 
