@@ -62,9 +62,10 @@ class RankChannel:
         pool.state.session.on_end(self.close)
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        while not (request.early or self.exchange.offers.has_offer(request.name)) and self._channel.read():
-            # A decode instance's request for KV can overtake the local prefill rank's message that this KV is available. So if
-            # the KV is unknown, first read the messages that are waiting in the rank's socket.
+        # A decode instance's request can overtake the local prefill rank's message that its KV or a direct path is available.
+        # So unless the request may wait for that message, first read those in the rank's socket.
+        may_wait = request.early and not request.is_probe
+        while not (may_wait or self.exchange.offers.has_offer(request.name)) and self._channel.read():
             pass
         return self.exchange.submit(request, ticket, reply)
 
