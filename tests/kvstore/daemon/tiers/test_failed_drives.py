@@ -101,7 +101,8 @@ def test_disk_tier_recreates_its_files_if_they_are_deleted_while_it_runs(
     if deleted:
         (tmp_path / "drive0" / deleted).unlink()
     else:
-        shutil.rmtree(tmp_path / "drive0")
+        # The sidecar may create its files again at once, which would fail a removal in place.
+        shutil.rmtree((tmp_path / "drive0").rename(tmp_path / "deleted"))
     worker.store(keys := chain("after the deletion", 3))
     wait_until(lambda: "files were deleted" in caplog.text)
     wait_for_drives(worker, num_drives)
