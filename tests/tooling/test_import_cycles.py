@@ -3,7 +3,6 @@
 import ast
 import graphlib
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -11,8 +10,6 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "kvferry"
 # An import is a statement, and only these fields of a node hold statements.
 BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
-# A feature's declaration names the module that starts it, which may in turn read the declarations.
-LATE_MODULE = re.compile(r'LateModule\("([\w.]+)"\)')
 
 
 def find_modules(root):
@@ -48,7 +45,7 @@ def find_cycle(root):
     graph = {}
     for name, path in modules.items():
         source = path.read_text(encoding="utf-8")
-        graph[name] = set(list_imports(ast.parse(source), modules)) - {name, *LATE_MODULE.findall(source)}
+        graph[name] = set(list_imports(ast.parse(source), modules)) - {name}
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:

@@ -26,14 +26,15 @@ class FeatureSet:
     ``setting`` chooses the features, and defaults to ``KVFERRY_FEATURES``. Raises ConfigError if it is invalid.
 
     Attributes:
+        chosen: The features that the setting chooses.
         left_out: The names of the features that the setting leaves out, and of those that require them.
     """
 
     def __init__(self, adapter: EngineAdapter, setting: str | None = None) -> None:
         self._adapter = adapter
         self._features = {feature.name: feature for feature in adapter.features}
-        self._chosen = select_features(adapter, os.environ.get(VARIABLE, "") if setting is None else setting)
-        self.left_out = _list_left_out(adapter, self._chosen)
+        self.chosen = select_features(adapter, os.environ.get(VARIABLE, "") if setting is None else setting)
+        self.left_out = _list_left_out(adapter, self.chosen)
         self._off: dict[OptionalFeature, FeatureOff] = {}
         self._started: set[OptionalFeature] = set()
         self._hooks: list[Hooks] = []
@@ -56,7 +57,7 @@ class FeatureSet:
         """Return why a feature cannot start in ``place``, or None if it can. This starts and reports nothing."""
         if name in self._off:
             return self._off[name]
-        if name not in self._chosen:
+        if name not in self.chosen:
             return FeatureOff(name, f"{VARIABLE} leaves it out", expected=True)
         feature = self._features[name]
         for required in feature.requires:
@@ -71,6 +72,13 @@ class FeatureSet:
         """Check a part that applies only to some engines, from a feature's ``start``. Raises FeatureUnavailableError."""
         if off := self.find_obstacle(name, place):
             raise FeatureUnavailableError(off.reason, is_expected=off.expected)
+
+    def check_part(self, name: OptionalFeature, place: str) -> bool:
+        """Return whether a part of a feature that only some models or routes need fits this engine, and report it if not."""
+        obstacle = self.find_obstacle(name, place)
+        if obstacle:
+            report_off(name, obstacle.reason, is_expected=obstacle.expected)
+        return obstacle is None
 
     def is_on(self, name: OptionalFeature) -> bool:
         """Return whether a feature has started in this process."""

@@ -3,7 +3,7 @@
 Read ``plugin`` first. SGLang loads it in every process, and it registers the transfer backend. ``hicache`` is the storage
 backend. The folders have the same names as those of the vLLM connector where they do the same job:
 
-- ``features`` declares the core and the features, and ``startup`` starts those. ``api_server`` holds their middleware.
+- ``checks`` declares the core and ``features`` the features, and ``startup`` starts those. ``api_server`` holds their middleware.
 - ``handoff`` sends KV from prefill to decode instances, and between decode instances when a running request moves.
 - ``store`` maps HiCache's host pools to blocks of the KV store.
 - ``cache`` describes a scheduler's KV pools.

@@ -8,12 +8,13 @@ from importlib.util import find_spec
 from typing import Any
 
 from kvferry.common.protocol.trails import Feature, Offer, Record
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.resume.middleware import ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 
 _HTTP_MODULE = "sglang.srt.entrypoints.http_server"
 
@@ -36,13 +37,15 @@ class ApiServer:
 
     Attributes:
         manager: SGLang's ``TokenizerManager``.
+        features: Those of this process.
         app: Its FastAPI application, or None.
         announced: What health checks announce to routers.
         stack: SGLang's routes, inside the features' middleware.
     """
 
-    def __init__(self, manager: Any) -> None:
+    def __init__(self, manager: Any, features: FeatureSet) -> None:
         self.manager = manager
+        self.features = features
         self.app = find_app()
         self.announced: set[Feature] = set()
         self.adapter = StatusAdapter(self)
@@ -57,14 +60,6 @@ class ApiServer:
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
         await self._middleware(scope, receive, send)
-
-
-def get_api_server(manager: Any) -> ApiServer:
-    """Return the ``ApiServer`` of a ``TokenizerManager``, which the first call creates."""
-    if not hasattr(manager, "kvferry_server"):
-        manager.kvferry_server = ApiServer(manager)
-    server: ApiServer = manager.kvferry_server
-    return server
 
 
 class StatusAdapter:

@@ -21,9 +21,10 @@ from kvferry.workers.client.store.parts import PartClient
 from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off, report_on
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
-from kvferry.workers.sglang.features import get_features, require_core
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.features import get_features
 from kvferry.workers.sglang.identity.weights import describe_draft, get_identity, get_kv_cache_dtype
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 from kvferry.workers.sglang.store.extra_pools import ExtraPool
@@ -254,7 +255,8 @@ class KvferryStorage(HiCacheStorage):
 
 @cache
 def _start_features() -> None:
-    get_features().start(Place.STORE, None)
+    features = get_features()
+    features.start(Place.STORE, features)
 
 
 def _has_nan_recovery() -> bool:

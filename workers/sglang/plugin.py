@@ -22,9 +22,10 @@ from kvferry.workers.features.journal import open_journal
 from kvferry.workers.features.loops import report_failing_loops
 from kvferry.workers.session.sidecar_options import read_sidecar_variable
 from kvferry.workers.sglang import pooling
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import BackendHooks, Place
 from kvferry.workers.sglang.constants import BACKEND, FILE_FORMATS
-from kvferry.workers.sglang.features import ADAPTER, get_features, require_core
-from kvferry.workers.sglang.features.places import BackendHooks, Place
+from kvferry.workers.sglang.features import ADAPTER, get_features
 
 log = logging.getLogger(__name__)
 
@@ -134,11 +135,16 @@ def _prepare_ray_actors(server_args: Any) -> None:
     hooks.load_plugins_in_ray_actors(server_args)
 
 
+def _start_in_process(place: Place) -> None:
+    features = get_features()
+    features.start(place, features)
+
+
 @cache
 def _start_reports() -> None:
     from kvferry.workers.sglang.compat import hooks
 
-    get_features().start(Place.ANY_USE, None)
+    _start_in_process(Place.ANY_USE)
     hooks.run_in_any_api_server(_add_report_route)
 
 
@@ -146,7 +152,7 @@ def _start_reports() -> None:
 def _start_features() -> None:
     from kvferry.workers.sglang.compat import hooks
 
-    get_features().start(Place.BACKEND, None)
+    _start_in_process(Place.BACKEND)
     hooks.observe_tokenizer_manager(BACKEND, _start_api_server)
 
 
@@ -160,7 +166,7 @@ def _start_backend() -> None:
 
 @cache
 def _start_pooled() -> None:
-    get_features().start(Place.POOL, None)
+    _start_in_process(Place.POOL)
     _start_features()
     from kvferry.workers.sglang.compat import plain
 
@@ -172,18 +178,18 @@ def _start_plain_scheduler(scheduler: Any) -> None:
         require_supported_sglang()
         from kvferry.workers.sglang.startup.scheduler import join_pool
 
-        join_pool(scheduler)
+        join_pool(get_features(), scheduler)
 
 
 @cache
 def _start_beside_other_backend() -> None:
-    get_features().start(Place.OTHER_BACKEND, None)
+    _start_in_process(Place.OTHER_BACKEND)
 
 
 def _start_api_server(manager: Any) -> None:
-    from kvferry.workers.sglang.api_server import get_api_server
+    from kvferry.workers.sglang.api_server import ApiServer
 
-    server = get_api_server(manager)
+    server = ApiServer(manager, get_features())
     get_features().start(Place.TOKENIZER, server)
     if server.app is not None:
         get_features().start(Place.HTTP_SERVER, server)
@@ -215,7 +221,7 @@ def _get_backend_class(kind: str) -> Any:
         return {"sender": prefill.Sender, "receiver": decode.Receiver}[kind]
     from kvferry.workers.sglang.startup.scheduler import create_manager
 
-    return partial(create_manager, hooks.get_creating_queue())
+    return partial(create_manager, get_features(), hooks.get_creating_queue())
 
 
 def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:

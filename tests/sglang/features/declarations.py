@@ -12,12 +12,15 @@ from kvferry.workers.engine_check import Need, find_missing
 from kvferry.workers.features.declarations import list_needs
 from kvferry.workers.features.journal import find_journal
 from kvferry.workers.sglang import plugin
-from kvferry.workers.sglang.features import ADAPTER
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.checks.places import Place
+from kvferry.workers.sglang.features import ADAPTER, get_features
 from tests.support.engine_names.losses import list_unnoticed
 from tests.support.entry_points import check_entry_points
 
 CONTEXTS = {
+    Place.BACKEND: "FeatureSet",
+    Place.OTHER_BACKEND: "FeatureSet",
+    Place.STORE: "FeatureSet",
     Place.TOKENIZER: "ApiServer",
     Place.HTTP_SERVER: "ApiServer",
     Place.SCHEDULER: "Rank",
@@ -114,7 +117,7 @@ def check_ray_actors():
 def check_unequal_ranks():
     from kvferry.workers.sglang.startup import scheduler
 
-    rank = SimpleNamespace(queue=SimpleNamespace(scheduler=None))
+    rank = SimpleNamespace(features=get_features(), queue=SimpleNamespace(scheduler=None))
     with (
         mock.patch.multiple(scheduler, gather=lambda _, own: [own, own | {"audits"}], gather_stages=lambda own: [own]),
         TestCase().assertRaisesRegex(ConfigError, "only some have audits"),  # noqa: PT027 - This environment lacks pytest.

@@ -16,6 +16,6 @@ for name in (
     import_module(name)
 
 # Each scheduler still runs the start-up check, but finds SGLang's source already parsed.
-needs = import_module("kvferry.workers.sglang.features.needs")
+needs = import_module("kvferry.workers.sglang.checks.needs")
 for names in (needs.HANDOFFS, needs.RESUME, needs.MOVES, needs.STORAGE, needs.STATES, needs.AUDIT, needs.CACHE_FEED):
     import_module("kvferry.workers.engine_check").find_missing(names)

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 from kvferry.workers import sglang
 from kvferry.workers.features.declarations import list_needs
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.features import ADAPTER
-from kvferry.workers.sglang.features.places import Place
 from tests.support.engine_names.losses import Case, rename_name
 from tests.support.engine_names.uses import Sources, Use
 

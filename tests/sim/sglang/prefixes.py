@@ -6,7 +6,7 @@ import time
 import torch
 
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.features import list_chosen
+from kvferry.workers.sglang.features import get_features
 from kvferry.workers.sglang.handoff.prefill import Sender
 
 _COPY_SECONDS = 0.02  # A sender that does not wait for a load gets this long to read its pages.
@@ -63,7 +63,7 @@ class EarlyPrefixes:
     def _check(self, request):
         if request.pending_bootstrap:  # The decode instance has not yet said what it lacks.
             return
-        if self._scheduler.enable_hierarchical_cache and "early_sends" not in list_chosen():
+        if self._scheduler.enable_hierarchical_cache and "early_sends" not in get_features().chosen:
             return
         num_missing = request.cached_tokens - request.disagg_decode_prefix_len
         num_offered = getattr(request.disagg_kv_sender, "num_pages", 0) * self._scheduler.token_to_kv_pool_allocator.page_size

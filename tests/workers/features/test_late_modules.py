@@ -25,11 +25,11 @@ def read_imports(module):
 @pytest.mark.parametrize("package", [vllm_features, sglang_features], ids=["vllm", "sglang"])
 def test_each_late_module_is_the_one_that_type_checkers_import(package):
     checked = set()
-    for found in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
-        module = importlib.import_module(found.name)
+    submodules = pkgutil.iter_modules(getattr(package, "__path__", []), f"{package.__name__}.")
+    for module in [package, *(importlib.import_module(found.name) for found in submodules)]:
         imports = read_imports(module)
         for name, value in vars(module).items():
             if isinstance(value, LateModule):
-                assert value._module == imports.get(name), found.name
+                assert value._module == imports.get(name), module.__name__
                 checked.add(value._module)
     assert checked == {function.module for _, function in list_entry_points(package.ADAPTER)}

@@ -23,13 +23,13 @@ from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
 from kvferry.workers.audit.orders import read_key, read_order
 from kvferry.workers.audit.replies import Reply
 from kvferry.workers.features import report_off
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.sglang.audit.layers import Prompt
 from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
 from kvferry.workers.sglang.audit.sketcher import Capture, Sketcher
 from kvferry.workers.sglang.cache.pools import check_options, view_entries
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel
-from kvferry.workers.sglang.features import check_part
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.identity.weights import get_identity
 
 # The most recurrent (e.g. Mamba) states of one prompt that are copied for a KV correctness audit. A prefill caches such a state
@@ -39,9 +39,9 @@ _MAX_CACHED_STATES = 2
 _UNREADABLE = "the KV pool cannot be read"
 
 
-def install_audit(queue: Any, args: Any) -> None:
+def install_audit(features: FeatureSet, queue: Any, args: Any) -> None:
     """Enable audits in a scheduler, if all of the model's KV and state can be read. ``args`` are SGLang's ``KVArgs``."""
-    if not check_part(OptionalFeature.AUDITS, Place.SCHEDULER):
+    if not features.check_part(OptionalFeature.AUDITS, Place.SCHEDULER):
         return
     parallel = get_parallel()
     sketcher = None
@@ -57,7 +57,7 @@ def install_audit(queue: Any, args: Any) -> None:
         report_off(OptionalFeature.AUDITS, obstacle, is_expected=not obstacle.startswith(_UNREADABLE))
         return
     stores_states = any(gather_stages(sketcher.has_stored_states)) and queue.scheduler.enable_hicache_storage
-    if stores_states and not check_part(OptionalFeature.AUDITS, Place.STORED_STATES):
+    if stores_states and not features.check_part(OptionalFeature.AUDITS, Place.STORED_STATES):
         return
     report_missing_key()
     if read_key():

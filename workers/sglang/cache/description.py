@@ -10,9 +10,9 @@ from kvferry.keys import Fingerprint
 from kvferry.workers.client import KVSpec
 from kvferry.workers.sglang.cache.groups import Groups
 from kvferry.workers.sglang.cache.pools import check_stages, omit_draft, view_entries, view_layers
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,9 +17,9 @@ from sglang.srt.runtime_context import get_parallel, get_schedule, get_server_ar
 from kvferry.common.protocol.withdrawals import SGLANG_LABEL
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.checks.needs import AUDITED_OPTIONS
 from kvferry.workers.sglang.compat.plain import list_completed_prompts
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
-from kvferry.workers.sglang.features.needs import AUDITED_OPTIONS
 
 T = TypeVar("T")
 

@@ -19,10 +19,10 @@ from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, 
 
 from kvferry.errors import StaleGrantError
 from kvferry.workers.engine_check import find_missing, intercept
+from kvferry.workers.sglang.checks import needs
 from kvferry.workers.sglang.compat import runtime, steps
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
 from kvferry.workers.sglang.constants import OFFER
-from kvferry.workers.sglang.features import needs
 
 # kvferry sends its messages as AbortReq objects whose abort_message has this prefix. Clients cannot forge one, because they can
 # choose only an abort's request ID.

@@ -18,10 +18,10 @@ from sglang.srt.runtime_context import get_model, get_parallel, get_server_args,
 from kvferry.common.protocol.formats import NO_DRAFTER
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.media import identify_processor
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 
 __all__ = [
     "gather_stages",

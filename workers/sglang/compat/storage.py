@@ -3,8 +3,8 @@
 Importing this module checks that the installed SGLang is compatible, because no plugin hook runs before SGLang loads a backend.
 """
 
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 
 require_core(Place.STORE)
 

@@ -13,6 +13,8 @@ from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import DevicePath, Role
 from kvferry.workers.client import BlocksHeldError, IncomingHandoff
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.disaggregation import (
     BaseKVReceiver,
     KVPoll,
@@ -22,8 +24,6 @@ from kvferry.workers.sglang.compat.disaggregation import (
 )
 from kvferry.workers.sglang.compat.runtime import get_serving
 from kvferry.workers.sglang.compat.steps import protect_retractions
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff import bootstrap
 from kvferry.workers.sglang.handoff.bootstrap import PrefillInfo
 from kvferry.workers.sglang.handoff.pairing import Position

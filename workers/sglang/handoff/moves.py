@@ -24,14 +24,14 @@ from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.features import report_off
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.sglang.audit.scheduler import audit_move
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat import moves as compat
 from kvferry.workers.sglang.compat.disaggregation import KVPoll
 from kvferry.workers.sglang.compat.runtime import gather, read_draft_settings
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 from kvferry.workers.sglang.compat.subscriptions import Subscriber
-from kvferry.workers.sglang.features import check_part
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.decode import DecodeManager, Receiver
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import pack_metadata, unpack_metadata
@@ -64,7 +64,7 @@ class Moves:
     Scheduler thread only. ``queue`` is SGLang's preallocation queue.
     """
 
-    def __init__(self, manager: DecodeManager, queue: Any) -> None:
+    def __init__(self, features: FeatureSet, manager: DecodeManager, queue: Any) -> None:
         self._manager = manager
         self._queue = queue
         self._scheduler = queue.scheduler
@@ -72,7 +72,7 @@ class Moves:
         # ranks have the same requests here, in the same order.
         self._senders: dict[Any, _Sender] = {}
         self._suspensions: compat.Suspensions | None = None
-        self._can_move = self._prepare_caches()
+        self._can_move = self._prepare_caches(features)
         self._can_send = manager.sizes.pp == manager.sizes.cp == 1
         if self._can_move and not self._can_send:
             _report_limit("an instance with pipeline or context parallelism cannot send a running request's KV")
@@ -81,7 +81,7 @@ class Moves:
         compat.receive_offers(queue, self._create_receiver)
         run_before_step(self._scheduler, Subscriber.MOVES, self._free_memory)
 
-    def _prepare_caches(self) -> bool:
+    def _prepare_caches(self, features: FeatureSet) -> bool:
         """Patch SGLang so that a request's sliding windows or recurrent states stay intact while another instance reads them.
 
         Returns False, and reports why, if the KV of running requests cannot be transferred at all.
@@ -92,7 +92,7 @@ class Moves:
         if not self._manager.has_groups:
             return True
         has_only_attention = self._manager.has_only_attention
-        if not check_part(OptionalFeature.MOVES_WITH_KV, Place.WINDOWS if has_only_attention else Place.STATES):
+        if not features.check_part(OptionalFeature.MOVES_WITH_KV, Place.WINDOWS if has_only_attention else Place.STATES):
             return False
         if not has_only_attention:
             self._suspensions = compat.Suspensions(self._scheduler, self._senders)

@@ -16,6 +16,8 @@ from kvferry.types import Role
 from kvferry.workers.client import OutgoingHandoff
 from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.disaggregation import (
     BaseKVSender,
     KVPoll,
@@ -27,8 +29,6 @@ from kvferry.workers.sglang.compat.disaggregation import (
 )
 from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving
 from kvferry.workers.sglang.constants import BACKEND
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff import bootstrap
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata

@@ -25,6 +25,8 @@ from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.routes import Routes
 from kvferry.workers.sglang.cache.description import CacheDescription, describe_cache, describe_target
 from kvferry.workers.sglang.cache.pools import check_options
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.disaggregation import (
     ABORT_REASON_REQUEST,
     BaseKVManager,
@@ -42,8 +44,6 @@ from kvferry.workers.sglang.compat.runtime import (
     list_kv_settings,
     protect_routed_experts,
 )
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.handoff.writer import PageWriter
 from kvferry.workers.sglang.identity.weights import get_identity

@@ -19,10 +19,9 @@ from kvferry.workers.features import report_off
 from kvferry.workers.resume.generators import bind_to_request
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.sglang.api_server import ApiServer, StatusAdapter, get_api_server
+from kvferry.workers.sglang.api_server import ApiServer, StatusAdapter
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.subscriptions import Subscriber, subscribe
-from kvferry.workers.sglang.features import check_part
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
 from kvferry.workers.sglang.resume.request_check import RequestCheck, drop_forged_params
@@ -33,20 +32,13 @@ _Generated = AsyncGenerator[Any, None]
 _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 
 
-def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callable[[str], None] = lambda _: None) -> None:
-    """Make the API server of ``manager`` record and resume requests. Call this before it serves its first request.
-
-    ``make_offer`` takes a running request's ``ReqState``, and makes its KV available for another instance to fetch. ``withdraw``
-    cancels that, given the name of the returned ``Offer``.
-    """
-    server = get_api_server(manager)
+def install(server: ApiServer) -> None:
+    """Make ``server`` record and resume requests. Call this before it serves its first request."""
     adapter = ServerAdapter(server)
     server.adapter = adapter
     server.announced |= {Feature.RESUME, Feature.PROOF}
-    if make_offer:
-        adapter.enable_offers(make_offer, withdraw)
     if server.app is not None:
-        server.stack = extend_aborts(server.stack, manager)
+        server.stack = extend_aborts(server.stack, server.manager)
 
 
 @dataclass(slots=True)
@@ -75,7 +67,11 @@ class ServerAdapter(StatusAdapter):
         intercept(manager, "update_request_meta_info", _take_reports)
 
     def enable_offers(self, make_offer: _MakeOffer, withdraw: Callable[[str], None]) -> None:
-        """Let requests move with their KV. The arguments are those of :func:`install`."""
+        """Let requests move with their KV.
+
+        ``make_offer`` takes a running request's ``ReqState``, and makes its KV available for another instance to fetch.
+        ``withdraw`` cancels that, given the name of the returned ``Offer``.
+        """
         self._make_offer = make_offer
         self._withdraw = withdraw
         self._server.announced.add(Feature.OFFERS)
@@ -121,7 +117,7 @@ class ServerAdapter(StatusAdapter):
             reason = "the server has no openai_serving_responses to handle /v1/responses; other routes fail over"
             report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
             return False
-        if not check_part(OptionalFeature.FAILOVER, Place.RESPONSES):
+        if not self._server.features.check_part(OptionalFeature.FAILOVER, Place.RESPONSES):
             return False
         self._keep_model_name(responses)
         if responses.tool_server:

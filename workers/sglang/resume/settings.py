@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from kvferry.common.protocol.digest import hash_values
+from kvferry.workers.sglang.checks.needs import WATERMARK_OPTIONS
 from kvferry.workers.sglang.compat.media import identify_processor
-from kvferry.workers.sglang.features.needs import WATERMARK_OPTIONS
 
 # These patterns detect tool definitions and media URLs in a request's JSON body without parsing it. The text of a chat message
 # cannot match them, because quotes inside JSON strings are escaped.

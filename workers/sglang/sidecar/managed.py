@@ -11,6 +11,8 @@ from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts
 from kvferry.workers.session.sidecar_options import read_sidecar_variable
+from kvferry.workers.sglang.checks import require_core
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat.runtime import (
     get_host_address,
     get_local_rank,
@@ -19,8 +21,6 @@ from kvferry.workers.sglang.compat.runtime import (
     get_socket_dir,
     is_ray_actor,
 )
-from kvferry.workers.sglang.features import require_core
-from kvferry.workers.sglang.features.places import Place
 
 
 @cache

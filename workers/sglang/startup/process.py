@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.wanted_weights import MEMORY_RELEASED_FIELD
 from kvferry.workers.features import report_off
+from kvferry.workers.features.feature_set import FeatureSet
+from kvferry.workers.sglang.checks.places import BackendHooks, Place
 from kvferry.workers.sglang.compat import hooks
 from kvferry.workers.sglang.constants import BACKEND, MEMORY_RELEASED
-from kvferry.workers.sglang.features import check_part
-from kvferry.workers.sglang.features.places import BackendHooks, Place
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
 from kvferry.workers.sglang.server_flags import ServerFlag
 
@@ -26,33 +27,33 @@ class FirstToken(BackendHooks):
         hooks.stream_first_token_at_once(server_args)
 
 
-def start_first_token(_: None) -> FirstToken:
+def start_first_token(_: FeatureSet) -> FirstToken:
     return FirstToken()
 
 
-def start_cache_feed(_: None) -> None:
+def start_cache_feed(_: FeatureSet) -> None:
     from kvferry.workers.sglang.compat.cache_feed import is_reporting_rank
 
     hooks.record_kv_events(BACKEND, is_reporting_rank)
 
 
-def start_fast_disconnects(_: None) -> None:
+def start_fast_disconnects(_: FeatureSet) -> None:
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
 
 
-def start_prefetch_queue(_: None) -> None:
+def start_prefetch_queue(_: FeatureSet) -> None:
     from kvferry.workers.sglang.compat import prefetch_queue
 
     prefetch_queue.install()
 
 
-def start_weight_status(_: None) -> None:
+def start_weight_status(_: FeatureSet) -> None:
     hooks.add_model_info(BACKEND, _describe_weights)
 
 
-def start_audits(_: None) -> None:
+def start_audits(features: FeatureSet) -> None:
     """Let routers audit the KV that NIXL or Mooncake delivers."""
-    hooks.observe_other_backends(BACKEND, _audit_other_backend)
+    hooks.observe_other_backends(BACKEND, partial(_audit_other_backend, features))
 
 
 def _describe_weights(serving: Any) -> dict[str, str]:
@@ -64,12 +65,12 @@ def _describe_weights(serving: Any) -> dict[str, str]:
     return fields
 
 
-def _audit_other_backend(queue: Any, args: Any) -> None:
-    if not check_part(OptionalFeature.AUDITS, Place.AUDITED_SCHEDULER):
+def _audit_other_backend(features: FeatureSet, queue: Any, args: Any) -> None:
+    if not features.check_part(OptionalFeature.AUDITS, Place.AUDITED_SCHEDULER):
         return
     try:
         from kvferry.workers.sglang.audit import install_audit
 
-        install_audit(queue, args)
+        install_audit(features, queue, args)
     except Exception as error:  # noqa: BLE001 - kvferry only checks this engine's KV, so it must not keep it from starting.
         report_off(OptionalFeature.AUDITS, str(error))

@@ -10,13 +10,13 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.features.declarations import FeatureUnavailableError
+from kvferry.workers.features.feature_set import FeatureSet
 from kvferry.workers.features.selection import VARIABLE
 from kvferry.workers.sglang.cache.pools import view_entries
+from kvferry.workers.sglang.checks.places import Place
 from kvferry.workers.sglang.compat import plain
 from kvferry.workers.sglang.compat.disaggregation import envs, get_disagg
 from kvferry.workers.sglang.compat.runtime import gather, gather_stages, get_parallel, protect_routed_experts
-from kvferry.workers.sglang.features import get_features, list_chosen
-from kvferry.workers.sglang.features.places import Place
 from kvferry.workers.sglang.handoff.decode import DecodeManager
 from kvferry.workers.sglang.handoff.prefill import PrefillManager
 from kvferry.workers.sglang.handoff.rank import IdleWaiter, Manager
@@ -29,10 +29,12 @@ class Rank:
     """What a scheduler's features start from.
 
     Attributes:
+        features: Those of this process.
         queue: SGLang's prefill bootstrap queue or decode preallocation queue, or the ``Pools`` of a plain scheduler.
         manager: None in a plain scheduler.
     """
 
+    features: FeatureSet
     queue: Any
     manager: Manager | None = None
 
@@ -44,7 +46,7 @@ class Rank:
         """Return SGLang's ``KVArgs`` for ``feature``. Raises FeatureUnavailableError."""
         if self.manager:
             return self.manager.kv_args
-        get_features().require(feature, Place.PLAIN)
+        self.features.require(feature, Place.PLAIN)
         from kvferry.workers.sglang.compat.plain_buffers import list_buffers
 
         try:
@@ -53,12 +55,12 @@ class Rank:
             raise FeatureUnavailableError(f"the KV pool cannot be read: {error!r}") from None
 
 
-def create_manager(queue: Any, *args: Any) -> Manager:
+def create_manager(features: FeatureSet, queue: Any, *args: Any) -> Manager:
     """Create the KV manager of ``queue`` from SGLang's ``args``, and start the features that apply to its scheduler."""
     is_prefill = queue.scheduler.disaggregation_mode.value == "prefill"
     manager = PrefillManager(queue, *args) if is_prefill else DecodeManager(queue, *args)
-    rank = Rank(queue, manager)
-    features = get_features()
+    rank = Rank(features, queue, manager)
+    require_equal_features(rank)
     features.start(Place.SCHEDULER, rank)
     if not is_prefill:
         features.start(Place.DECODE, rank)
@@ -67,12 +69,12 @@ def create_manager(queue: Any, *args: Any) -> Manager:
     return manager
 
 
-def join_pool(scheduler: Any) -> None:
+def join_pool(features: FeatureSet, scheduler: Any) -> None:
     """Start the features that apply to a plain scheduler, and announce it through its sidecar."""
     protect_routed_experts()
     get_identity()
-    rank = Rank(plain.find_pools(scheduler))
-    features = get_features()
+    rank = Rank(features, plain.find_pools(scheduler))
+    require_equal_features(rank)
     features.start(Place.SCHEDULER, rank)
     features.start(Place.PLAIN, rank)
     scheduler.kvferry_membership = Membership(scheduler)
@@ -87,7 +89,7 @@ def start_target_updates(_: Rank) -> None:
 def require_equal_features(rank: Rank) -> None:
     """Raise ConfigError if ranks that run the same batches have different features, with which they would deadlock."""
     choices: set[frozenset[str]] = set()
-    for stage in gather_stages(gather(rank.queue.scheduler, list_chosen())):
+    for stage in gather_stages(gather(rank.queue.scheduler, rank.features.chosen)):
         choices.update(stage)
     if len(choices) > 1:
         disputed = frozenset.union(*choices) - frozenset.intersection(*choices)
@@ -124,13 +126,13 @@ def start_move_admission(rank: Rank) -> None:
 def start_moves(rank: Rank) -> None:
     from kvferry.workers.sglang.handoff.moves import Moves
 
-    Moves(cast("DecodeManager", rank.manager), rank.queue)
+    Moves(rank.features, cast("DecodeManager", rank.manager), rank.queue)
 
 
 def start_audits(rank: Rank) -> None:
     from kvferry.workers.sglang.audit import install_audit
 
-    install_audit(rank.queue, rank.list_buffers(OptionalFeature.AUDITS))
+    install_audit(rank.features, rank.queue, rank.list_buffers(OptionalFeature.AUDITS))
 
 
 def start_cache_feed(rank: Rank) -> None:

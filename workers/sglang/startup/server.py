@@ -26,7 +26,7 @@ from kvferry.workers.sglang.request.token_ids import check_token_ids
 def start_failover(server: ApiServer) -> None:
     from kvferry.workers.sglang.resume.server import install
 
-    install(server.manager)
+    install(server)
 
 
 def start_moves(server: ApiServer) -> None:

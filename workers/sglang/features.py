@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.features.declarations import Feature, LateModule, Part
-from kvferry.workers.sglang.features import needs
-from kvferry.workers.sglang.features.core import QUEUE_PATCHES, declare_patches
-from kvferry.workers.sglang.features.needs import DECODE_QUEUE, RADIX_CACHE, RETIRER, SCHEDULER, TOKENIZER
-from kvferry.workers.sglang.features.places import Place
+from kvferry.workers.features.feature_set import FeatureSet
+from kvferry.workers.sglang.checks import needs
+from kvferry.workers.sglang.checks.core import CORE, QUEUE_PATCHES, declare_patches
+from kvferry.workers.sglang.checks.needs import DECODE_QUEUE, RADIX_CACHE, RETIRER, SCHEDULER, TOKENIZER
+from kvferry.workers.sglang.checks.places import Place
 
 if TYPE_CHECKING:
     from kvferry.workers.sglang.startup import process, scheduler, server
@@ -540,7 +543,7 @@ _LIVENESS = Feature(
     parts=(Part(Place.HTTP_SERVER, needs.LIVENESS, start=server.start_liveness),),
 )
 
-FEATURES = (
+_FEATURES = (
     _FAILOVER,
     _MOVE_ADMISSION,
     _MOVES_WITH_KV,
@@ -565,3 +568,11 @@ FEATURES = (
     _WANTED_WEIGHTS,
     _LIVENESS,
 )
+
+ADAPTER = replace(CORE, features=_FEATURES)
+
+
+@cache
+def get_features() -> FeatureSet:
+    """Return this process's features. Raises ConfigError if ``KVFERRY_FEATURES`` is invalid."""
+    return FeatureSet(ADAPTER)

@@ -10,6 +10,7 @@ class Place(StrEnum):
     """A moment of SGLang's start-up, or a configuration that needs further names."""
 
     # Every process passes those of these that apply to its server. A plain server that uses kvferry passes BACKEND too.
+    # Their context is the FeatureSet.
     REGISTRATION = "any server"
     ANY_USE = "any use of kvferry"
     BACKEND = "transfer backend"

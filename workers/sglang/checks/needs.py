@@ -6,11 +6,8 @@ would take a renamed attribute for an absent one.
 
 from __future__ import annotations
 
-from functools import cache
-
-from kvferry.workers.engine_check import Need, check_engine
+from kvferry.workers.engine_check import Need
 from kvferry.workers.features.declarations import declare_needs
-from kvferry.workers.features.feature_set import find_version
 
 TESTED = ("1.0",)
 
@@ -764,10 +761,3 @@ WEIGHT_FETCHES = (
         },
     ),
 )
-
-
-@cache
-def require(needs: tuple[Need, ...]) -> None:
-    """Raise ConfigError if the installed SGLang lacks the internals that ``needs`` lists. Successful checks are cached."""
-    if installed := find_version("sglang"):
-        check_engine("SGLang", installed, TESTED, needs)

@@ -5,17 +5,10 @@ None can be switched off. A server refuses to start if it needs one that does no
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from kvferry.workers.features.declarations import LateModule, Part, Patch
-from kvferry.workers.sglang.features import needs
-from kvferry.workers.sglang.features.needs import DECODE_QUEUE, PREFILL_QUEUE, RADIX_CACHE, REQUEST, RETIRER, SCHEDULER, TOKENIZER
-from kvferry.workers.sglang.features.places import Place
-
-if TYPE_CHECKING:
-    from kvferry.workers.sglang.startup import scheduler
-else:
-    scheduler = LateModule("kvferry.workers.sglang.startup.scheduler")
+from kvferry.workers.features.declarations import EngineAdapter, Part, Patch
+from kvferry.workers.sglang.checks import needs
+from kvferry.workers.sglang.checks.needs import DECODE_QUEUE, PREFILL_QUEUE, RADIX_CACHE, REQUEST, RETIRER, SCHEDULER, TOKENIZER
+from kvferry.workers.sglang.checks.places import Place
 
 
 def declare_patches(reason: str, targets: dict[str, str], *, replacement: str) -> tuple[Patch, ...]:
@@ -50,7 +43,7 @@ _IDENTITY_PATCHES = (
     ),
 )
 
-CORE = (
+_PARTS = (
     Part(
         Place.REGISTRATION,
         needs.PLUGIN,
@@ -118,7 +111,6 @@ CORE = (
             {PREFILL_QUEUE: "create_sender", DECODE_QUEUE: "_create_receiver_and_enqueue"},
             replacement="the request as an argument of senders and receivers",
         ),
-        start=scheduler.require_equal_features,
     ),
     Part(Place.CACHE_GROUPS, needs.STATES),
     Part(
@@ -199,3 +191,5 @@ CORE = (
         ),
     ),
 )
+
+CORE = EngineAdapter("SGLang", "sglang", needs.TESTED, core=_PARTS, features=())
