@@ -12,6 +12,7 @@ SCRIPT = """
 import sys
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.binding import load
+sys.path[:] = [each for each in sys.path if "site-packages" not in each]  # Other suites install pyverbs there.
 try:
     load(sys.argv[1:])
 except ConfigError as error:
