@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import sys
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from urllib.parse import urlsplit
@@ -106,9 +107,9 @@ class RouterCredentials:
             log.info("commands on this host need --router and --admin-key-file: %s", error)
 
     def _print_secrets(self, token: JoinToken, http_address: str) -> None:
-        """Write to standard output, because the log on standard error is often collected."""
+        """Write to standard output, because the log on standard error is often collected. Only a terminal gets the admin key."""
         scheme = "https" if self._config.http_cert_file else "http"
-        fragment = f"#key={self.keys.admin_key}" if self.keys.admin_key else ""
+        fragment = f"#key={self.keys.admin_key}" if self.keys.admin_key and sys.stdout.isatty() else ""
         print(f"Start each engine with {TOKEN_VARIABLE}={token.encode()}")  # noqa: T201
         print(f"The dashboard is at {scheme}://{http_address}/admin{fragment}", flush=True)  # noqa: T201
 
@@ -130,12 +131,13 @@ def choose_join_listen(config: RouterConfig) -> str:
 
 
 def require_protected_redis(url: str) -> None:
-    """Raise ConfigError if a valid Redis URL is on the network and has no credentials."""
+    """Raise ConfigError if a valid Redis URL names a TCP port and has no credentials."""
     from kvferry.kvstore.directory.redis_url import parse_redis_url  # The Redis client is an optional dependency.
 
-    if is_insecure() or not is_remote(url) or parse_redis_url(url).has_credentials:
+    parsed = parse_redis_url(url)
+    if is_insecure() or not parsed.hosts or parsed.has_credentials:
         return
-    why = "any host that reaches it could announce an engine and receive prompts"
+    why = "any user or host that reaches it could announce an engine and receive prompts"
     hint = (
         "Give Redis a password, and use redis://:PASSWORD@HOST:PORT or redis://HOST:PORT?password_file=PATH. "
         "On a trusted network, you can instead set KVFERRY_INSECURE=1 for all routers, sidecars and engines."

@@ -103,16 +103,18 @@ async def test_routers_on_redis_share_their_hosts_join_port(tmp_path: Path, monk
         assert Issuer(StateDirectory.locate()).build_token().routers == (f"127.0.0.1:{port}",)
 
 
-@pytest.mark.parametrize("url", ["redis://redis", "rediss://user@redis", "redis://:@redis", "redis+cluster://a:1,127.0.0.1:2"])
-def test_redis_on_the_network_needs_a_password(url, monkeypatch):
+@pytest.mark.parametrize(
+    "url", ["redis://redis", "redis://localhost", "rediss://user@redis", "redis://:@redis", "redis+cluster://a:1,127.0.0.1:2"]
+)
+def test_redis_on_a_tcp_port_needs_a_password(url, monkeypatch):
     with pytest.raises(ConfigError, match=r"has no password.*KVFERRY_INSECURE=1"):
         router_credentials.require_protected_redis(url)
     monkeypatch.setenv("KVFERRY_INSECURE", "1")
     router_credentials.require_protected_redis(url)
 
 
-@pytest.mark.parametrize("url", ["redis://localhost", "redis://:a@redis", "redis://redis?password_file=f", "unix:///redis.sock"])
-def test_redis_on_this_host_or_with_a_password_is_accepted(url):
+@pytest.mark.parametrize("url", ["redis://:a@redis", "redis://redis?password_file=f", "unix:///redis.sock"])
+def test_redis_on_a_unix_socket_or_with_a_password_is_accepted(url):
     assert router_credentials.require_protected_redis(url) is None
 
 

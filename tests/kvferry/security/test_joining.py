@@ -5,6 +5,7 @@ import contextlib
 import errno
 import os
 import shutil
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -160,6 +161,18 @@ async def test_state_directory_must_be_writable_only_at_the_first_start(state, m
     keys = await start_router(join_listen="127.0.0.1:0")
     monkeypatch.setattr(Path, "mkdir", refuse)
     assert await start_router(join_listen="127.0.0.1:0") == keys
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+async def test_first_start_prints_the_admin_key_only_to_a_terminal(state, capsys, monkeypatch, is_terminal):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    async with contextlib.AsyncExitStack() as stack:
+        credentials = RouterCredentials(RouterConfig(join_listen="127.0.0.1:0"), stack)
+        await credentials.start()
+        credentials.announce(stack.enter_context(socket.create_server(("127.0.0.1", 0))))
+    printed = capsys.readouterr().out
+    assert Issuer(state).build_token().encode() in printed
+    assert (state.read("admin-key") in printed) == is_terminal
 
 
 def test_routers_that_start_together_agree_on_private_secrets(state):

@@ -55,8 +55,8 @@ def test_cluster_survives_the_loss_of_redis(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model", max_position_embeddings=2048)
     redis_port = free_port("127.0.0.1", 0)
     http_port = free_port("127.0.0.1", 0)
-    redis = ("redis-server", "--port", str(redis_port), "--save", "", "--dir", str(tmp_path))
-    directory = f"redis://127.0.0.1:{redis_port}"
+    redis = ("redis-server", "--port", str(redis_port), "--requirepass", "secret", "--save", "", "--dir", str(tmp_path))
+    directory = f"redis://:secret@127.0.0.1:{redis_port}"
     url = f"http://127.0.0.1:{http_port}"
     with contextlib.ExitStack() as stack:
         first_redis = stack.enter_context(_running(*redis, log=tmp_path / "redis.log"))

@@ -8,8 +8,8 @@ import httpx
 
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port, router_process
-from tests.kvstore.directory.redis_rig import SingleRig
 from tests.support.daemons import Daemon
+from tests.support.redis_server import RedisServer
 from tests.support.tiny_models import tiny_llama
 from tests.vllm.support.deployment import Instance
 from tests.vllm.support.engines import POOL_BYTES
@@ -81,7 +81,9 @@ class Pool:
 async def start_pool(folder, num_instances, python):
     model = tiny_llama(folder / "model", head_dim=32)
     async with contextlib.AsyncExitStack() as stack:
-        directory = SingleRig(folder, stack.enter_context(contextlib.ExitStack())).url
+        redis = RedisServer(folder)
+        stack.callback(redis.kill)
+        directory = redis.url
         instances = []
         for number in range(num_instances):
             name = f"both{number}"
