@@ -19,7 +19,18 @@ from kvferry.proto.codec.directory import LIST_CHANGED_NODES, Listing
 from kvferry.types import NodeAddress
 
 _CALL_SECONDS = 2.0
-_HTTP_SERVER = "http1.x server"  # gRPC's error contains this text when it has connected to a plain HTTP server.
+_WRONG_PORT_HINT = "Set directory (--directory) to the router's --directory-listen address, not to its --port."
+# The keys are parts of gRPC's error messages.
+_HINTS = {
+    "Connection refused": (
+        "If the router runs, give its --directory-listen an IP address: its own name may resolve to loopback there."
+    ),
+    "http1.x server": _WRONG_PORT_HINT,
+    "WRONG_VERSION_NUMBER": (
+        f"{_WRONG_PORT_HINT} If it is that address, the router has KVFERRY_INSECURE. Remove that and use its KVFERRY_TOKEN, "
+        "or set it on both."
+    ),
+}
 
 
 class ClosableDirectory(Directory, Protocol):
@@ -44,15 +55,10 @@ class GrpcDirectory:
         try:
             await rpc.call(self._channel, api.ANNOUNCE, Announce(node, ttl_seconds), self._call_seconds, self._peer)
         except PeerUnavailableError as error:
-            if "Connection refused" in error.why:
-                hint = (
-                    "If the router runs, give its --directory-listen an IP address: its own name may resolve to loopback there."
-                )
-                raise PeerUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
-            if _HTTP_SERVER not in error.why:
-                raise
-            hint = "Set directory (--directory) to the router's --directory-listen address, not to its --port."
-            raise PeerUnavailableError("this is not a directory", where=error.where, why="it speaks HTTP", hint=hint) from error
+            for symptom, hint in _HINTS.items():
+                if symptom in error.why:
+                    raise PeerUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
+            raise
 
     async def withdraw(self, address: NodeAddress) -> None:
         await rpc.call(self._channel, api.WITHDRAW, address, self._call_seconds, self._peer)
