@@ -14,8 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from kvferry.common import supervisor
 from kvferry.common.hub_timeout import limit_hub_timeout
-from kvferry.security.issuer import Issuer
-from kvferry.security.state import StateDirectory
+from kvferry.security import credentials
 from tests.support.credentials import join_local_fleet, restoring_credentials
 from tests.support.supervision import raising_loop_errors
 from tests.transfer import devices
@@ -72,7 +71,7 @@ def _isolate_state(config):
     os.environ["XDG_STATE_HOME"] = folder.name
     for name in ("KVFERRY_STATE_DIR", "KVFERRY_TOKEN", "KVFERRY_INSECURE"):
         os.environ.pop(name, None)
-    Issuer(StateDirectory.locate(), may_create=True)  # No test may depend on whether an earlier one has created the CA.
+    join_local_fleet()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -167,13 +166,13 @@ def _restore_credentials():
 
 
 @pytest.fixture
-def local_fleet():
-    """Run this process's sidecars and routers with mTLS, as a command that calls them expects."""
-    join_local_fleet()
+def new_process():
+    """Leave the process without credentials, for a test of how a command chooses its own."""
+    credentials.install(None)
 
 
 @pytest.fixture
-def plaintext(monkeypatch):
+def plaintext(new_process, monkeypatch):
     """Turn credentials off, for a test that reads or writes a connection's bytes itself."""
     monkeypatch.setenv("KVFERRY_INSECURE", "1")
 

@@ -33,6 +33,7 @@ def test_other_clients_need_not_know_the_digest() -> None:
     assert type(MESSAGE).FromString(append_digest(plain)).sizes == MESSAGE.sizes
 
 
+@pytest.mark.usefixtures("plaintext")
 async def test_call_fails_if_a_relay_changes_its_request() -> None:
     received = []
 

@@ -13,6 +13,7 @@ from kvferry.proto.codec.api import LIST_ERASES
 @pytest.mark.parametrize(
     ("streams_in", "streams_out"), [(False, False), (False, True), (True, True)], ids=["unary", "streaming", "in turn"]
 )
+@pytest.mark.usefixtures("plaintext")
 async def test_stopped_server_leaves_no_task_for_the_event_loop_to_cancel(monkeypatch, streams_in, streams_out):
     monkeypatch.setattr(rpc, "_CLEANUP_SECONDS", 60)
     method = replace(LIST_ERASES, streams_in=streams_in, streams_out=streams_out)

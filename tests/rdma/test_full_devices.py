@@ -55,6 +55,7 @@ def test_link_uses_fewer_queue_pairs_when_the_rdma_device_runs_out_of_resources(
         assert np.array_equal(target.pages(grant), source.pages(blocks, 20))
 
 
+@pytest.mark.usefixtures("plaintext")
 def test_device_short_of_queue_pairs_accepts_each_peers_first_connection_and_refuses_a_second(
     port: Port, tmp_path: FilePath
 ) -> None:

@@ -24,6 +24,8 @@ from tests.rdma.raw_peer import WRITE, RawPeer
 from tests.transfer.hand_made import COMMAND, MAGIC, WHOLE, eventually, open_descriptors, tag_of
 from tests.transfer.transports.target_rig import LAYOUT, PATIENCE, Target
 
+pytestmark = pytest.mark.usefixtures("plaintext")
+
 GIVEN_UP = CancelledByCallerError("given up")
 
 

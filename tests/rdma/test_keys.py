@@ -39,6 +39,7 @@ def pack(kind, window, epoch, op=0, count=0):
     return sealed(COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0))
 
 
+@pytest.mark.usefixtures("plaintext")
 def test_each_writable_range_gets_its_own_rkey_once_enough_memory_windows_are_allocated(rig, port):
     target = rig.target()
     offsets = np.arange(600, dtype=np.uint64) * 64
@@ -92,6 +93,7 @@ def test_handoffs_complete_and_abort_cleanly_with_whole_region_rkeys(rig, region
 
 
 @pytest.mark.parametrize("behavior", ["releases", "is silent", "has a write in flight"])
+@pytest.mark.usefixtures("plaintext")
 def test_blocks_of_an_aborted_transfer_are_freed_once_the_peer_releases_its_rkey_or_is_disconnected(
     region_target, port, behavior
 ):

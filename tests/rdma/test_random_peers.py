@@ -24,6 +24,8 @@ from tests.transfer.hand_made import COMMAND, MAGIC, WHOLE, landed, tag_of
 from tests.transfer.native.native_rig import sealed, with_digest
 from tests.transfer.transports.target_rig import LAYOUT, Target
 
+pytestmark = pytest.mark.usefixtures("plaintext")
+
 SEEDS = 36
 STEPS = 40
 EDGES = (0, 1, 2, 3, 511, 512, 1 << 22, (1 << 22) + 1, (1 << 32) - 1)

@@ -18,6 +18,7 @@ from kvferry.config import PathPolicy
 from kvferry.handoff import Grant, Ticket
 from kvferry.layout import Layout
 from kvferry.types import GrantId
+from tests.support.credentials import join_local_fleet
 from tests.transfer.ferry_rig import Rig, Target, digest, send, spans_by_layer, ticket_from_json, ticket_to_json
 
 
@@ -63,6 +64,7 @@ def _answer(target: Target, grants: dict[int, Grant], request: dict[str, Any]) -
 
 
 if __name__ == "__main__":
+    join_local_fleet()
     match sys.argv[1:]:
         case ["sender", text, policy_text, layout_text]:
             run_sender(ticket_from_json(text, Layout.from_json(layout_text)), PathPolicy.parse(policy_text))

@@ -21,6 +21,7 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.transfer.transports.paths import transports
 from kvferry.types import Path
+from tests.support.credentials import join_local_fleet
 from tests.transfer.ferry_rig import POLICIES, ROOT, Source, digest
 from tests.transfer.transports import target_rig
 from tests.transfer.transports.target_rig import FINGERPRINT, HOST, SharedArena, Target, address
@@ -154,6 +155,7 @@ class RanksProcess:
 
 
 def main():
+    join_local_fleet()
     ranks = Ranks(*read(sys.stdin.buffer))
     while True:
         method, arguments = read(sys.stdin.buffer)

@@ -6,10 +6,9 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from itertools import groupby
 from random import Random
 from typing import Any, cast
-
-import grpc.aio
 
 from kvferry.bench.router.engine import HOST, build_announcement
 from kvferry.common.protocol.links import LinkReport, Probe, ReportLinks
@@ -46,7 +45,6 @@ class MockSidecar:
         self._probe_at: dict[str, float] = {}  # By peer.
 
     async def start(self, stack: AsyncExitStack) -> None:
-        server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
         handlers: list[tuple[rpc.Rpc[Any, Any], Callable[[Any, rpc.Call], Awaitable[Any]]]] = [
             (api.GET_STATUS, self._get_status),
             (api.LIST_POOLS, self._list_pools),
@@ -54,9 +52,7 @@ class MockSidecar:
             (api.LIST_PROMPTS, self._list_prompts),
             (links.REPORT_LINKS, self._report_links),
         ]
-        for method, handler in handlers:
-            service = grpc.method_handlers_generic_handler(method.service, {method.method: rpc.serve(method, handler)})
-            server.add_generic_rpc_handlers((service,))
+        server = await rpc.new_server([list(group) for _, group in groupby(handlers, lambda each: each[0].service)])
         self.nodes = self._describe(rpc.bind(server, f"{HOST}:0"))
         await server.start()
         stack.push_async_callback(server.stop, None)

@@ -24,8 +24,6 @@ from tests.fakes.cluster import FakeCluster, serving
 from tests.router.conftest import patient_router  # noqa: F401
 from tests.support.daemons import LocalDaemon, Worker, directory_server, worker_info
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 
 @dataclass
 class Scene:

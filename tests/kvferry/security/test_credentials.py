@@ -81,6 +81,7 @@ def test_files_that_change_during_a_load_are_read_again(tmp_path):
     assert Reloading([path], parse).get() == "newer"
 
 
+@pytest.mark.usefixtures("new_process")
 def test_doctor_reports_missing_invalid_and_expiring_certificates(pki):
     without_token = mtls.examine(None, has_other_hosts=True)
     assert "KVFERRY_TOKEN" in without_token.hint

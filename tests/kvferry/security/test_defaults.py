@@ -26,6 +26,8 @@ from tests.fakes.vllm import free_port
 from tests.support.credentials import restoring_credentials
 from tests.support.preloading import preload_router, preload_sidecar
 
+pytestmark = pytest.mark.usefixtures("new_process")
+
 
 @pytest.fixture(autouse=True)
 def _keep_logging(monkeypatch: pytest.MonkeyPatch) -> None:

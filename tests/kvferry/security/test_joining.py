@@ -30,6 +30,8 @@ from kvferry.workers.audit.orders import read_key
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
 
+pytestmark = pytest.mark.usefixtures("new_process")
+
 
 @pytest.fixture
 def state(tmp_path, monkeypatch):

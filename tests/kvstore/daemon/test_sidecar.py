@@ -146,7 +146,6 @@ async def test_drain_waits_for_running_requests_and_migrates_every_ranks_cached_
             assert await call(f"{staying.control}#store{rank}", api.FIND_BLOCKS, FindBlocks(keys)) == 3
 
 
-@pytest.mark.usefixtures("local_fleet")
 async def test_blocks_command_accepts_sidecar_names_and_vllm_response_ids(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     async with cluster_in(tmp_path) as cluster:

@@ -71,7 +71,6 @@ async def test_one_block_key_addresses_a_prefix_on_all_ranks(tmp_path, caplog):
         assert await admin.count_cached() == [3, 3, 0, 0]
 
 
-@pytest.mark.usefixtures("local_fleet")
 async def test_prefix_listings_are_paged_sorted_and_redacted_for_anonymous_callers(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     async with admin_api(tmp_path) as admin:

@@ -110,7 +110,10 @@ async def test_tokens_saved_by_caching_are_counted_from_the_kv_stores_if_the_eng
         assert "engine_url" in savings["notes"][0]
 
 
-async def test_registering_a_node_at_the_routers_http_port_fails_with_a_hint_about_the_directory_listen_flag(tmp_path, request):
+@pytest.mark.parametrize("is_plaintext", [False, True])
+async def test_registering_at_the_routers_http_port_names_the_directory_listen_flag(tmp_path, request, is_plaintext):
+    if is_plaintext:
+        request.getfixturevalue("plaintext")
     if request.config.getoption("--router-tls"):
         pytest.skip("the hint needs a response in plain HTTP")
     async with store_fleet(tmp_path) as fleet:

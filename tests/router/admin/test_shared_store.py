@@ -16,8 +16,6 @@ from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_finge
 from tests.support.daemons import LAYOUT, Worker, worker_info
 from tests.workers.conftest import SPEC, random_kv
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 TEXT = ("the quick brown fox " * 9)[: 3 * LAYOUT.block_tokens]
 QUERY = {"token_ids": list(TEXT.encode())}
 KEY = compute_keys(TEXT)[-1].hex()

@@ -69,7 +69,6 @@ def reserve_address():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("local_fleet")
 async def test_router_that_is_frozen_for_seconds_loses_no_request_instance_or_directory_entry(tmp_path):
     address = reserve_address()
     directory_address = reserve_address()

@@ -18,7 +18,6 @@ from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from tests.support.credentials import join_local_fleet
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import ClusterProcess, started
 from tests.system.e2e.undivided import undivided
@@ -78,7 +77,6 @@ def test_second_turn_on_another_prefill_worker_reuses_the_kv_of_the_first_turn(p
 
 async def _blocks_read(cluster: ClusterProcess) -> Counter[tuple[str, str | None]]:
     """How many blocks daemons have read from others, by outcome and path. They say it, since a router's view is old."""
-    join_local_fleet()
     counts: Counter[tuple[str, str | None]] = Counter()
     directory = GrpcDirectory(f"unix:{cluster.run_dir}/directory.sock", 30)
     channels = Channels(SystemClock(), 60)

@@ -12,6 +12,7 @@ from kvferry.security.authority import Authority
 NAME = "kvferry_certificate_expiry_timestamp_seconds"
 
 
+@pytest.mark.usefixtures("plaintext")
 def test_expiry_gauge_reports_the_certificates_expiry_or_infinity_without_a_certificate(tmp_path, monkeypatch):
     registry = metrics.Metrics().registry
     authority = Authority.create()

@@ -39,6 +39,8 @@ from tests.transfer.hand_made import WHOLE, Writer, eventually, landed, refused,
 from tests.transfer.handshake_frames import MAGIC, build_frame
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, Target, address
 
+pytestmark = pytest.mark.usefixtures("plaintext")
+
 PATHS = pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
 
 

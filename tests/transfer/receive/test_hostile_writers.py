@@ -30,6 +30,8 @@ from tests.transfer.hand_made import WHOLE, Writer, command, eventually, works
 from tests.transfer.native.native_rig import with_digest
 from tests.transfer.transports.target_rig import FINGERPRINT, LAYOUT, Target, address
 
+pytestmark = pytest.mark.usefixtures("plaintext")
+
 PATHS = pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
 
 

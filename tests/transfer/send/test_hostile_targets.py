@@ -45,6 +45,8 @@ from tests.support import linux
 from tests.transfer.ferry_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, Rig, Source, address, nothing_left
 from tests.transfer.native.native_rig import sealed
 
+pytestmark = pytest.mark.usefixtures("plaintext")
+
 TARGET = address("target")
 IDENTITY = Identity(TARGET, LAYOUT, FINGERPRINT)
 GRANT = Grant(GrantId(1), Epoch(1), RequestId("r"), (BlockId(0), BlockId(1)), 20, 0)

@@ -27,6 +27,7 @@ from kvferry.handoff import DataEndpoint, PagesReady
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import Epoch, GrantId
+from tests.support.credentials import join_local_fleet
 from tests.transfer.devices import PORTS
 from tests.transfer.transports.target_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, address
 
@@ -124,6 +125,7 @@ class FarHost:
     """A process started by ``command``, such as ("ip", "netns", "exec", "B"), in which peers are made."""
 
     def __init__(self, *command: str) -> None:
+        join_local_fleet()
         module = [sys.executable, "-m", "tests.transfer.transports.far_end"]
         self._process = subprocess.Popen([*command, *module], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._lock = threading.Lock()
@@ -174,6 +176,7 @@ class _Proxy:
 
 
 def _serve() -> None:
+    join_local_fleet()
     made: dict[int, LocalFarEnd] = {}
     for line in sys.stdin:
         number, method, arguments = json.loads(line)

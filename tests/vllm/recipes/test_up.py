@@ -9,7 +9,6 @@ import pytest
 
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
-from tests.support.credentials import join_local_fleet
 from tests.support.daemons import eventually
 from tests.support.tiny_models import tiny_llama
 from tests.system.e2e.cluster_process import children, command_line
@@ -26,7 +25,6 @@ pytestmark = [
 
 
 async def query(target, method):
-    join_local_fleet()
     async with rpc.connect(target) as channel:
         return await rpc.call(channel, method, Empty(), 30, target)
 

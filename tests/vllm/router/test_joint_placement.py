@@ -13,7 +13,6 @@ from kvferry.router.main import DirectoryService
 from kvferry.router.scheduling.policy import Demand
 from tests.fakes import cluster as routers
 from tests.fakes.vllm import free_port
-from tests.support.credentials import join_local_fleet
 from tests.support.daemons import Daemon, eventually
 from tests.support.tiny_models import tiny_llama
 from tests.vllm.support.engines import POOL_BYTES
@@ -28,7 +27,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not
 @pytest.fixture
 async def fleet(tmp_path, monkeypatch):
     """Yield a checkpoint, a router, and its prefill and decode instance, whose weights were streamed from that checkpoint."""
-    join_local_fleet()
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     old, new = (tiny_llama(tmp_path / name, seed, head_dim=32) for seed, name in enumerate(("old", "new")))
     async with routers.serving([], wait_ready=False, placement=Placement.JOINT) as cluster, contextlib.AsyncExitStack() as stack:

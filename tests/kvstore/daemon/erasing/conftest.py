@@ -8,7 +8,7 @@ from tests.kvstore.daemon.erasing import markers
 
 
 @pytest.fixture
-def erase(capsys, monkeypatch, local_fleet):
+def erase(capsys, monkeypatch):
     """Run the command against some sidecars, and return its status and output."""
     monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
     for name in ("objects._SETTLE", "objects._RETRY", "eraser._MIN_RETRY", "memory._POLL"):

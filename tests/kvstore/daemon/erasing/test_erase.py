@@ -31,8 +31,6 @@ from tests.kvstore.daemon.tiers.pinning import list_prompts, pin
 from tests.support.redis_server import RedisServer
 from tests.workers.conftest import SPEC, open_mooncake, run, wait_until  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 OTHER_SPEC = replace(SPEC, model="model-b")
 
 

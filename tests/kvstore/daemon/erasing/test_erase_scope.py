@@ -16,8 +16,6 @@ from kvferry.proto import admin_pb2 as pb
 from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, put
 from tests.workers.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 # ruff: noqa: F811
 
 

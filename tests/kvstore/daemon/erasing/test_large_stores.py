@@ -23,7 +23,6 @@ from tests.kvstore.pool.prompts import make_keys
 from tests.workers.conftest import wait_until
 
 TINY = replace(WORKER, layout=Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4))
-pytestmark = pytest.mark.usefixtures("local_fleet")
 NUM_BLOCKS = 1 << 14
 SYSTEM_PROMPT = make_keys("system", 1)
 

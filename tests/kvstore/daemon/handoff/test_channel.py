@@ -279,6 +279,7 @@ async def test_peer_that_sends_an_invalid_frame_is_disconnected_without_affectin
     await hand_off(*engines)
 
 
+@pytest.mark.usefixtures("plaintext")
 async def test_kv_request_with_an_invalid_destination_fails_without_affecting_later_handoffs(cluster, engines):
     prefill, decode = engines
     await hand_off(prefill, decode, "before")
@@ -319,6 +320,7 @@ async def test_kv_request_with_an_invalid_destination_fails_without_affecting_la
     await call(cluster.p.control, api.GET_STATUS, Empty())
 
 
+@pytest.mark.usefixtures("plaintext")
 async def test_invalid_responses_fail_only_the_loads_from_that_peer(cluster, engines):
     """A promise in place of the KV must not pass for its arrival."""
     agent = engines[1][0][0]

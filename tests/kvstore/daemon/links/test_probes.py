@@ -65,7 +65,6 @@ async def test_router_probes_each_rail_without_touching_kv(tmp_path, capsys):
         assert await admin.fail("GetLinks", max_instances=65) == "INVALID_ARGUMENT"
 
 
-@pytest.mark.usefixtures("local_fleet")
 async def test_cli_probes_sidecars_that_have_no_router_or_engine(tmp_path, capsys):
     async with cluster_in(tmp_path) as cluster:
         nodes = [await cluster.sidecar(name, directory="") for name in ("a", "[red]b")]

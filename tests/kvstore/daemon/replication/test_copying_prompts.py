@@ -28,8 +28,6 @@ from tests.kvstore.daemon.local_sidecars import store
 from tests.kvstore.daemon.replication.peers import daemons, patient  # noqa: F401 (an autouse fixture)
 from tests.support.daemons import LAYOUT, LocalDaemon, Worker, eventually, worker_info, workers_listed
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(80)]
 KEY = KEYS[3].hex()[:12]
 

@@ -141,6 +141,7 @@ async def test_flipped_bit_in_a_value_is_never_returned(fleet: Fleet) -> None:
     [("source", lambda keys: keys[-1]), ("reader", lambda _: b"KVB1"), ("reader", lambda _: b'"block_tokens"')],
     ids=["request", "frame header", "handshake"],
 )
+@pytest.mark.usefixtures("plaintext")
 async def test_flipped_bit_outside_the_kv_is_counted_and_the_read_recovers(
     fleet: Fleet, relay: str, find_pattern: Callable[[list[BlockKey]], bytes]
 ) -> None:

@@ -202,7 +202,7 @@ def test_handoffs_fail_when_the_sidecar_stops_and_work_again_after_its_restart(c
 
 
 @pytest.mark.slow
-def test_killed_sidecar_fails_both_sides(local_fleet, connect, target):
+def test_killed_sidecar_fails_both_sides(connect, target):
     receiver = connect().register(target)
     with kvferry.Client(SPEC) as client:
         sender = client.register(SOURCE)

@@ -13,8 +13,6 @@ from kvferry.types import Path
 from tests.fakes.vllm import free_port
 from tests.workers.conftest import random_kv, wait_until
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 STALLED = HeldLoad("r1#7", 5, "10.0.0.7:7100", "the source \x1b[2J stalled")
 
 

@@ -28,8 +28,6 @@ from kvferry.workers.vllm.settings import Settings
 from tests.kvstore.daemon.cluster import ORDER
 from tests.support.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
 
-pytestmark = pytest.mark.usefixtures("local_fleet")
-
 R = RequestId("r")
 HEADS = 4
 
