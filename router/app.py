@@ -124,7 +124,7 @@ class Router:
             self.application.router.add_route("*", path, partial(self._refuse, path))
 
     def restore_orders(self, saved: SavedTopics) -> None:
-        """Continue with the wanted weights and adapters of this router's previous process. Raises ConfigError."""
+        """Continue with the orders and the audit log of this router's previous process. Raises ConfigError."""
         self.cluster.shared.restore(saved)
         for backend in (self.backend.vllm, self.backend.sglang):
             for order in backend.weights.list_all():
@@ -198,6 +198,7 @@ class Router:
         await self.backend.close()
 
     async def _get_models(self, request: web.Request) -> web.Response:
+        await self.cluster.wait_for_start(request.match_info.get("name", ""))
         status, body = await self._list_models(get_engine_headers(request))
         if status != 200 or not request.match_info.get("name"):
             return json_response(body, status)

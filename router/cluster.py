@@ -69,6 +69,8 @@ T = TypeVar("T")
 _POLL_SECONDS = 0.5
 # An unchanged listing is applied again after this time, so that backends release the state of instances that have left.
 _REAPPLY_SECONDS = 60.0
+# A sidecar reconnects to a restarted directory within 1 s, and repeats its announcement within another 2 s.
+_ANNOUNCE_SECONDS = 5.0
 _MAX_NODES_IN_ONE_STEP = 1024
 _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
@@ -88,6 +90,7 @@ class Cluster:
     Only the constructors that wire the process take a cluster. They give each component the parts that it uses.
 
     Attributes:
+        has_new_directory: The directory has started with this router, so running sidecars have yet to announce themselves.
         running: Tells how much of the time on ``clock`` the router itself has lost.
         stall_listeners: One callback per running request, called with the name of a hung instance and the error.
     """
@@ -102,6 +105,7 @@ class Cluster:
         self.evidence = Evidence(self.registry, clock)
         self.directory = directory
         self.directory_error: KvferryError | None = None
+        self.has_new_directory = False
         self.channels = channels
         self.clock = clock
         self.running = RunningClock(clock)
@@ -124,7 +128,8 @@ class Cluster:
         self._listing: tuple[NodeInfo, ...] = ()
         self._listings: Listings | None = None  # None until the directory is first polled.
         self._listed_at = clock.now()
-        self._has_surveyed = False  # Whether the directory has been read, and its instances probed.
+        self._started_at = clock.now()
+        self._has_surveyed = False  # Whether the directory has listed the running instances, and they have been probed.
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
@@ -167,6 +172,15 @@ class Cluster:
     def is_ready(self) -> bool:
         """Return whether the router should get requests. Those for a model that is scaled to zero are what starts it."""
         return self.registry.is_ready() or (self._has_surveyed and bool(self.on_demand.names))
+
+    def is_starting(self) -> bool:
+        """Return whether the router is about to find instances that were running before it started."""
+        return not self._has_surveyed and self.directory_error is None
+
+    async def wait_for_start(self, model: str) -> None:
+        """Wait until a router that is starting has found instances for a model, or for any if the name is empty."""
+        while self.is_starting() and not self.registry.can_serve_model(model):
+            await wait_for_event(self._changed, _POLL_SECONDS)
 
     @restarting("health checks")
     async def _keep_probing(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
@@ -416,9 +430,15 @@ class Cluster:
                     workers = {node.worker.target for node in listing if node.worker}
                     await self.channels.close_idle(workers | {node.control for node in listing})
                 self.registry.expire(self.clock.now())
-                if not self._has_surveyed:
-                    self._has_surveyed = all(each.was_probed or not any(each.pairs) for each in self.registry.records.values())
+                self._check_surveyed()
             await asyncio.sleep(_POLL_SECONDS)
+
+    def _check_surveyed(self) -> None:
+        if self._has_surveyed:
+            return
+        if self.has_new_directory and self.running.count_running(self._started_at) < _ANNOUNCE_SECONDS:
+            return
+        self._has_surveyed = all(each.was_probed or not any(each.pairs) for each in self.registry.records.values())
 
     def _start_probes(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
         limit = max(_MIN_CONCURRENT_PROBES, len(self.registry.records) // _INSTANCES_PER_PROBE)

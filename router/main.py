@@ -125,6 +125,7 @@ async def _serve(config: RouterConfig) -> None:
         listener = stack.enter_context(_listen(config.host, config.port, get_idle_seconds(config)))
         router = Router(config, directory, credentials.keys)
         stack.push_async_callback(router.close)
+        router.cluster.has_new_directory = isinstance(directory, EmbeddedDirectory) and not config.prefill
         if saved := _locate_orders(config):
             router.restore_orders(saved)
         router.cluster.gate.max_open = count_max_requests()

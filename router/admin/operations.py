@@ -28,7 +28,7 @@ class OperationLog:
         self._peers = peers
         self._on_foreign_end = on_foreign_end
         self._running: dict[str, pb.Operation] = {}
-        self._topic = self._shared.add_topic("operations", _Entry, 30 * DAY, _MAX_OPERATIONS)
+        self._topic = self._shared.add_durable_topic("operations", _Entry, 30 * DAY, _MAX_OPERATIONS)
         self._topic.on_receive = self._receive
         self._shared.publishers.append(self._put_progress)
 

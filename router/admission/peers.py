@@ -79,9 +79,9 @@ class Peers:
         return sorted(warnings - {""})
 
     def has_stopped(self, router_id: str) -> bool:
-        """Return whether another router has stopped, because its report is overdue."""
+        """Return whether another router has stopped, because its report is overdue or it was this one's predecessor."""
         is_missing = router_id != self._shared.router_id and self._topic.get(router_id) is None
-        return is_missing and self._shared.has_been_connected(_STATUS_SECONDS)
+        return is_missing and (self._shared.is_alone or self._shared.has_been_connected(_STATUS_SECONDS))
 
     def _read(self) -> dict[str, _Status]:
         statuses = self._topic.read()

@@ -65,6 +65,12 @@ def find_error_event(events: bytes) -> Failure | None:
     return Failure(int(status[1]) if status else default_status, message or "the engine ended the stream with an error")
 
 
+def find_model(body: bytes) -> str:
+    """Return the model in a whole JSON body without parsing it, or an empty string."""
+    found = _MODEL_FIELD.search(body)
+    return found[1].decode() if found else ""
+
+
 async def skim_model(received: bytes | bytearray, rest: StreamReader) -> str:
     """Return the model in a JSON body that was refused before it was parsed, or an empty string.
 

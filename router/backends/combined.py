@@ -17,6 +17,7 @@ from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
 from kvferry.router.api.errors import error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
+from kvferry.router.api.failures import find_model
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.refused_routes import index_by_path
@@ -129,6 +130,15 @@ class CombinedBackend:
             return False
 
     def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> Awaitable[None]:
+        if self.cluster.is_starting():
+            return self._dispatch_after_start(endpoints, exchange, raw)
+        return self._dispatch(endpoints, exchange, raw)
+
+    async def _dispatch_after_start(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
+        await self.cluster.wait_for_start(find_model(raw))
+        await self._dispatch(endpoints, exchange, raw)
+
+    def _dispatch(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> Awaitable[None]:
         """Pass a request straight to its endpoint if the fleet has one kind of engine, as most do."""
         engine, other = (VLLM, self.sglang) if self.vllm.monitors else (SGLANG, self.vllm)
         if self._proxies[engine].monitors and engine in endpoints and not (other.monitors or self.reference.list_workers()):

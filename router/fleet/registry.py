@@ -365,6 +365,13 @@ class Registry:
             for engine, model, side in self._table.ready.groups
         )
 
+    def can_serve_model(self, model: str) -> bool:
+        """Return whether ready instances can serve a model, or any model if the name is empty."""
+        if not model:
+            return self.can_serve()
+        has_pair = any(self._has_pair(model, engine) for engine in (SGLANG, REFERENCE))
+        return has_pair or bool(self.list_ready(model, VLLM, _DECODE))
+
     def is_directory_only(self) -> bool:
         """Return whether only KV stores and engines without a URL are registered, so another router carries the traffic."""
         if self.records:

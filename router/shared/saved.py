@@ -1,6 +1,6 @@
-"""Saves the operator's orders in the state directory, for a router that shares no directory with others.
+"""Saves the operator's orders and the audit log in the state directory, for a router that shares no directory with others.
 
-Instances keep copies too, but a model that is scaled to zero has none.
+Instances keep copies of the orders too, but a model that is scaled to zero has none.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class SavedTopics:
         except ConfigError as error:  # A router needs no state directory unless it takes tokens.
             log.info("cannot read the saved %s: %s", topic.name, error)
         except msgspec.DecodeError as error:
-            hint = "Delete it, and repeat the latest weight update and the calls that have loaded adapters."
+            hint = "Delete it. If it had weights or adapters, repeat the latest update and the calls that have loaded them."
             raise ConfigError(f"{self._state.path / name} is damaged", why=str(error), hint=hint) from None
         now = time.time()
         for entry in entries:
@@ -65,7 +65,7 @@ class SavedTopics:
             await loop.run_in_executor(self._writer, self._write, topic.name, topic.describe_all(), time.time())
         except ConfigError as error:
             if not self._has_failed:
-                log.warning("a restart while a model has no instance will lose its wanted weights and adapters: %s", error)
+                log.warning("a restart will lose the audit log, and an absent model's wanted weights and adapters: %s", error)
             self._has_failed = True
         else:
             self._has_failed = False

@@ -83,6 +83,11 @@ class SharedState:
         self._has_failed = False
         self._lock = asyncio.Lock()
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other router can share this state."""
+        return self._store is None
+
     def add_topic(self, name: str, kind: type[T], seconds: float, max_entries: int, *, trims_by_key: bool = False) -> Topic[T]:
         """Create a :class:`Topic`. Do so before the first exchange."""
         topic = Topic(name, kind, self._now, seconds, max_entries, trims_by_key=trims_by_key)

@@ -1,10 +1,17 @@
-"""A router without Redis keeps the wanted weights and adapters across a restart during which no instance runs."""
+"""A router without Redis keeps the wanted weights, the adapters and the audit log across a restart, even if no instance runs."""
 
 import contextlib
 
 import pytest
 
+from kvferry.clock import SystemClock
+from kvferry.common.metrics import Metrics
 from kvferry.errors import ConfigError
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec.channels import Channels
+from kvferry.router.admin.operations import OperationLog
+from kvferry.router.cluster import Cluster
 from kvferry.router.shared.saved import SavedTopics
 from kvferry.router.shared.state import SharedState
 from kvferry.security.state import StateDirectory
@@ -64,6 +71,23 @@ async def test_first_instance_after_the_restart_gets_the_adapters():
         await eventually(lambda: pod.engine.read("tuned") == "first", "the adapter is loaded", 60)
 
 
+def start_audit_log(path):
+    cluster = Cluster(EmbeddedDirectory(SystemClock()), Channels(SystemClock(), 60), SystemClock(), Metrics())
+    operations = OperationLog(lambda _: None, peers=cluster.peers, shared=cluster.shared)
+    cluster.shared.restore(SavedTopics(StateDirectory(path), "fleet"))
+    return cluster.shared, operations
+
+
+async def test_restart_keeps_the_audit_log_and_fails_the_actions_that_it_has_interrupted(tmp_path):
+    shared, operations = start_audit_log(tmp_path)
+    operations.record(pb.Operation(id="1", time=1, action="evict", state="succeeded"))
+    operations.record(pb.Operation(id="2", time=2, action="migrate", state="running"))
+    await shared.flush()
+    _, restored = start_audit_log(tmp_path)
+    listed = restored.list_operations(pb.ListOperationsRequest()).operations
+    assert [(each.action, each.state) for each in listed] == [("migrate", "failed"), ("evict", "succeeded")]
+
+
 def start_state(path, prefix="fleet"):
     shared = SharedState()
     topic = shared.add_durable_topic("values", int, 600, 10)
@@ -91,7 +115,7 @@ async def test_unwritable_directory_is_reported_once_and_used_when_it_returns(tm
     shared, topic = start_state(path)
     topic.put("kept", 1)
     await shared.flush()
-    assert caplog.text.count("will lose its wanted weights") == 1
+    assert caplog.text.count("a restart will lose") == 1
     path.unlink()
     await shared.flush()
     assert start_state(path)[1].read() == {"kept": 1}
