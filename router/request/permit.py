@@ -91,7 +91,7 @@ class Permit:
             error, self.retry_after = rejection
             raise error
         if changed:
-            demand = replace(changed, too_short=demand.too_short)
+            demand = replace(changed, too_short=demand.too_short, without_rank=demand.without_rank)
         return self._entry.complete(demand)
 
     def expire(self) -> bool:

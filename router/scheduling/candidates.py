@@ -89,6 +89,8 @@ def prefer_free_slots(classes: list[Candidates]) -> list[Candidates]:
 
 def find_usable(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
     """Yield the candidates of each compatibility class, first the preferred ones and then ever less desirable ones."""
+    if demand.without_rank:
+        failures = replace(failures, excluded=failures.excluded | demand.without_rank)
     if demand.too_short:
         without_short = replace(failures, excluded=failures.excluded | demand.too_short)
         yield from find_usable(registry, replace(demand, too_short=frozenset()), without_short, now)

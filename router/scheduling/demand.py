@@ -51,6 +51,7 @@ class Demand:
         stored_bytes_per_token: The size of its KV in the stores, or 0 if that is unknown.
         max_backlog: The seconds of prefill that an instance should have queued at most, while requests wait in routers.
         crowded: The instances on which it would displace a session, as admission has found.
+        without_rank: The instances that lack the data-parallel rank which it names. They are not even the last resort.
     """
 
     model: str
@@ -83,6 +84,7 @@ class Demand:
     stored_bytes_per_token: float = 0.0
     max_backlog: float = math.inf
     crowded: frozenset[str] = frozenset()
+    without_rank: frozenset[str] = frozenset()
 
     def refresh_hits(self) -> Demand:
         """Return the demand with its present hits. Under overload, many are evicted while their requests wait."""

@@ -111,9 +111,10 @@ class Recalls:
         targets = [*idle, *filter(forecast.has_room, spare)]
         staying = _predict_staying(flight, forecast, later_seconds)
         tpot = forecast.assess_member(flight.decode).tpot
+        unfit = flight.demand.too_short | flight.demand.without_rank
         seconds = {}
         for target in targets:
-            if flight.demand.model in target.instance.models and target.instance.name not in flight.demand.too_short:
+            if flight.demand.model in target.instance.models and target.instance.name not in unfit:
                 slower_tpot = forecast.assess(target).step / flight.tokens_per_event - tpot
                 if target not in idle:  # Its prefills would slow the response too.
                     slower_tpot = max(0.0, slower_tpot)

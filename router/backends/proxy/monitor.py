@@ -240,6 +240,11 @@ class ProxyMonitor:
         return max(self.reset_at, self._down_at) > moment
 
     @property
+    def num_ranks(self) -> int:
+        """The number of data-parallel ranks."""
+        return len(self.rank_loads)
+
+    @property
     def is_leaving(self) -> bool:
         """Whether the instance has announced its shutdown, so that its exit is no crash."""
         return Feature.LEAVING in self.features

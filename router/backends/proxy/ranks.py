@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from kvferry.clock import Clock
 from kvferry.errors import Where
@@ -22,6 +23,31 @@ _NO_SUCH_RANK = re.compile(
 )
 # After such a refusal the engine chooses ranks for this long, because its metrics may still list the old ones.
 _REFUSAL_SECONDS = 60.0
+
+
+def find_without_rank(monitors: Sequence[ProxyMonitor], named: Sequence[object], *, needs_handoff: bool) -> frozenset[str]:
+    """Return the instances that lack the rank which a client has named for the prefill and for the decode side.
+
+    The result is empty if no others could serve the request, so that the client learns that its rank is invalid.
+    """
+    having = [each for each in monitors if not _lacks_rank(each, named[each.instance.role.decodes])]
+    usable = [each.instance for each in having]
+    if needs_handoff:  # In an SGLang pair, the rank applies only to an instance that has several.
+        roles_with_rank = {each.role for each in usable}
+        single = [each.instance for each in monitors if each.num_ranks == 1 and not each.instance.serves_alone]
+        usable += [each for each in single if each.role not in roles_with_rank]
+    has_prefill = any(each.role.prefills for each in usable)
+    has_decode = any(each.role.decodes for each in usable)
+    if not having or not has_decode or (needs_handoff and not has_prefill):
+        return frozenset()
+    return frozenset(each.instance.name for each in monitors).difference(each.name for each in usable)
+
+
+def _lacks_rank(monitor: ProxyMonitor, rank: Any) -> bool:
+    try:
+        return float(rank) >= monitor.num_ranks
+    except (ValueError, TypeError, OverflowError):  # The client has named none, or its request will be refused anywhere.
+        return False
 
 
 class RankAssignment:

@@ -25,13 +25,14 @@ from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.prefixes.homes import Conversation
 from kvferry.router.backends.proxy.prefixes.prompt_fields import ignores_billing_header
 from kvferry.router.backends.proxy.prefixes.routing_keys import derive_keys
+from kvferry.router.backends.proxy.ranks import RANK_HEADER, find_without_rank
 from kvferry.router.backends.proxy.recording import Recording
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.recording import TrailRecording
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.proxy.stated_work import read_stated_work
 from kvferry.router.backends.proxy.subjects import ProxySubject
-from kvferry.router.fleet.instances import SGLANG, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
 from kvferry.router.misses.prompts import split
 from kvferry.router.payloads.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.payloads.raw import outline
@@ -177,7 +178,21 @@ class ProxyRequest(ABC, Generic[B]):
         if self._media.is_restricted:
             lacking = self._media.find_lacking(self._backend.history, self._list_ready(side=0), self._list_ready(side=1))
             demand = replace(demand, too_short=demand.too_short | lacking)
+        if any(named := self._get_named_ranks()):
+            without_rank = find_without_rank(self._list_monitors(), named, needs_handoff=demand.needs_handoff)
+            demand = replace(demand, without_rank=without_rank)
         return demand
+
+    def _get_named_ranks(self) -> tuple[object, object]:
+        """Return the data-parallel ranks that the client has named for the prefill and the decode instance, unchecked."""
+        rank = self.call.headers.get(RANK_HEADER)
+        return rank, rank
+
+    def _list_monitors(self) -> list[ProxyMonitor]:
+        """Return the listed instances of the request's model, ready or not."""
+        records = self._backend.registry.records
+        listed = [each for name, each in self._backend.monitors.items() if name in records]
+        return [each for each in listed if {self._model, ANY_MODEL}.intersection(each.instance.models)]
 
     def seek_media(self, name: str) -> bool:
         """Note that an instance lacks a medium that the request only names, and return whether another one may have it."""

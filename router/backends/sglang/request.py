@@ -113,6 +113,13 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         refined = await prefixes.refine(self._backend, demand, self.call)
         return self._add_homes(prefixes.expect_stored(self._backend, refined), is_looked_up=refined is not demand)
 
+    def _get_named_ranks(self) -> tuple[object, object]:
+        if self.call.path not in SPLIT_PATHS:
+            return None, None
+        rank = self.call.body.get(RANK)
+        prefill_rank = self.call.body.get(PREFILL_RANK)
+        return rank if prefill_rank is None else prefill_rank, rank
+
     def _needs_plain_server(self) -> bool:
         """Return whether no pair can produce the request's output. Raises InvalidRequestError if the model has only pairs."""
         try:

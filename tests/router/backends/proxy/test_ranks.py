@@ -8,11 +8,12 @@ from collections import Counter
 import msgspec
 import pytest
 import zmq.asyncio
+from aiohttp.test_utils import RawTestServer
 
-from kvferry.config import Placement
+from kvferry.config import Engine, Placement
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.data_parallel import DataParallelVllm
-from tests.fakes.sglang import serve_pair
+from tests.fakes.sglang import FakeSglang, serve_pair
 from tests.fakes.vllm import VllmCluster, listening
 from tests.fakes.vllm_events import create_feed
 
@@ -82,6 +83,51 @@ async def test_dp_rank_in_the_request_header_is_used_and_remembered_for_the_next
         assert router.prefill[0].served == router.decode[0].served == [2, 2]
         refused = await router.http.post("/v1/completions", json={"prompt": "a"}, headers={"x-data-parallel-rank": "4"})
         assert (refused.status_code, "out of range" in refused.text) == (400, True)
+
+
+async def test_named_rank_goes_to_the_vllm_instance_that_has_it():
+    async def send(prompt, rank):
+        body = {"model": "m", "prompt": prompt}
+        response = await cluster.http.post("/v1/completions", json=body, headers={"x-data-parallel-rank": rank})
+        return response.status_code
+
+    narrow = DataParallelVllm({}, loads=[0])
+    wide = DataParallelVllm({}, loads=[0, 50])
+    async with listening(narrow), listening(wide):
+        urls = narrow.url, wide.url
+        async with serving([], prefill=urls, decode=urls) as cluster:
+            records = cluster.router.cluster.registry.records
+            await eventually(lambda: max(each.num_ranks for each in records.values()) == 2, "the ranks are known", 60)
+            assert [await send(letter * TURN, "1") for letter in "abcd"] == [200] * 4
+            assert set(wide.served) == {1}
+            assert await send("a", "2") == 400
+
+
+@pytest.mark.parametrize(
+    ("prefill_ranks", "decode_ranks", "fields"),
+    [
+        ((), (1, 2), {"routed_dp_rank": 1}),
+        ((1, 2), (1,), {"routed_dp_rank": 1}),
+        ((1,), (2, 3), {"routed_dp_rank": 2}),
+        ((1, 2), (1,), {"disagg_prefill_dp_rank": 1}),
+    ],
+    ids=["pool", "prefill", "decode", "override"],
+)
+async def test_named_rank_goes_to_the_sglang_instances_that_have_it(prefill_ranks, decode_ranks, fields):
+    async def listen(mode, num_ranks):
+        server = await stack.enter_async_context(RawTestServer(FakeSglang(mode, num_ranks).handle))
+        return f"http://127.0.0.1:{server.port}"
+
+    async with contextlib.AsyncExitStack() as stack:
+        prefills = [await listen("prefill", each) for each in prefill_ranks]
+        decodes = [await listen("decode" if prefills else "null", each) for each in decode_ranks]
+        options = {"prefill": tuple(prefills or decodes), "decode": tuple(decodes), "placement": Placement.LOAD}
+        cluster = await stack.enter_async_context(serving([], engine=Engine.SGLANG, **options))
+        for letter in "abcdef":
+            response = await cluster.http.post("/generate", json={"text": letter, **fields})
+            assert response.status_code == 200, response.text
+        response = await cluster.http.post("/generate", json={"text": "a"} | dict.fromkeys(fields, 3))
+        assert response.status_code == 400
 
 
 @pytest.mark.parametrize(("is_split", "stream"), [(False, False), (False, True), (True, False)])
