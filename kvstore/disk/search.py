@@ -69,8 +69,11 @@ def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:
     rows = index.slots.rows
     leaves = index.select_leaves(slots)
     tails = _TAILS.select(index, slots)
-    ends = np.union1d(leaves[~_TAILS.match(rows, leaves)], tails[~_TAILS.match(rows, tails, PARENT)])
-    return np.union1d(ends, index.select_forks(slots)) if shared else ends
+    ends = np.append(leaves[~_TAILS.match(rows, leaves)], tails[~_TAILS.match(rows, tails, PARENT)])
+    if shared:
+        forks = index.select_forks(slots)
+        ends = np.append(ends, forks[~np.isin(forks, ends)])  # np.union1d is much slower.
+    return np.sort(ends)
 
 
 def select_newest(index: DiskIndex, slots: Slots, count: int) -> Slots:

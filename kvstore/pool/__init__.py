@@ -9,7 +9,8 @@ core's ``table``, which ``views``, ``tree`` and ``quotas`` present. ``chains`` w
 ``journal`` logs a pool's ``changes``, and ``idle`` finds its cold blocks. ``pin_file`` is the format in which pins outlive the
 sidecar. ``key_map`` is for other state that grows with a pool.
 
-``prompts``, ``block_map``, ``misses`` and ``key_links`` explain a pool's contents to ``kvferry blocks`` and the dashboard.
+``prompts``, ``leaves``, ``block_map``, ``misses`` and ``key_links`` explain a pool's contents to ``kvferry blocks`` and the
+dashboard.
 """
 
 from kvferry.kvstore.pool.allocator import BlockPool

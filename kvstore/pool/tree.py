@@ -10,6 +10,7 @@ from kvferry.kvstore.holds import Block
 from kvferry.kvstore.native_pool import Table
 from kvferry.kvstore.pool.journal import Journal, Removal
 from kvferry.kvstore.pool.views import REMOVALS, BlockView, Slots
+from kvferry.types import BlockId
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -63,6 +64,10 @@ class Tree:
             core.count_children,
         )
 
+    @property
+    def core(self) -> Table:
+        return self._core
+
     def get_children(self, key: BlockKey) -> Collection[Block]:
         return self._slots.view_children(key)
 
@@ -108,10 +113,19 @@ class Tree:
 
         The keys come in short batches, between which the tree may change.
         """
-        core = self._core
-        for start in range(0, core.size, SCAN_BLOCKS):
-            forks = core.list_parents(start, SCAN_BLOCKS, only_forks=True) if with_forks else []
-            yield core.get_keys(core.list_leaves(start, SCAN_BLOCKS)) + forks
+        yield from map(self._core.get_keys, self.scan_leaves())
+        if with_forks:
+            yield from self.scan_forks()
+
+    def scan_leaves(self) -> Iterator[list[BlockId]]:
+        """Yield the blocks without children, in batches between which the tree may change."""
+        for start in range(0, self._core.size, SCAN_BLOCKS):
+            yield self._core.list_leaves(start, SCAN_BLOCKS)
+
+    def scan_forks(self) -> Iterator[list[BlockKey]]:
+        """Yield the keys that have several children, in batches between which the tree may change."""
+        for start in range(0, self._core.size, SCAN_BLOCKS):
+            yield self._core.list_parents(start, SCAN_BLOCKS, only_forks=True)
 
 
 class _Stored(Mapping[BlockKey, Block]):

@@ -17,11 +17,12 @@ from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.control import ListPrompts
 from kvferry.keys import KEY_BYTES, BlockKey, get_tenant
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.kvstore.disk.rows import PARENT, TURN, Slots, list_keys
+from kvferry.kvstore.disk.rows import PARENT, TURN, Slots, has_parent, list_keys
 from kvferry.kvstore.disk.search import KeyPattern, select_ends, select_newest, select_roots
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, prompts
 from kvferry.kvstore.pool.key_map import create_key_map
+from kvferry.kvstore.pool.leaves import BestLeaves
 from kvferry.kvstore.pool.prompts import Entry
 from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head, select_marked
 from kvferry.stored import StoredPrompts
@@ -221,7 +222,7 @@ class Catalog:
         best: list[tuple[_Rank, int, BlockKey]] = []  # a min-heap
         unmeasured: list[BlockKey] = []
         found = create_key_map()
-        async for candidate in self._scan_candidates(wanted):
+        async for candidate in self._scan_candidates(wanted, max_ends):
             key = self._skip_tail(candidate)
             if key is None or key in found or not (end := self.get(key)) or not _passes(end, wanted):
                 continue
@@ -239,7 +240,7 @@ class Catalog:
                 self._num_unranked += 1
         return [key for *_, key in sorted(best, reverse=True)] + unmeasured
 
-    async def _scan_candidates(self, wanted: ListPrompts) -> AsyncIterator[BlockKey]:
+    async def _scan_candidates(self, wanted: ListPrompts, max_ends: int) -> AsyncIterator[BlockKey]:
         """Yield keys that may end a prefix of the listing ``wanted``. Some come twice."""
         pool = self._pool
         if wanted.key:
@@ -251,16 +252,32 @@ class Catalog:
                 if num_visited == _MAX_MEASURED_BLOCKS:
                     break
             return
-        batches: Iterable[list[BlockKey]] = pool.tree.scan_ends(with_forks=wanted.shared)
+        batches = await self._select_leaves(wanted, max_ends)
         if wanted.shared:
-            batches = itertools.chain(batches, [list(pool.pinned)])
+            pinned = [key for key in pool.pinned if pool.num_children.get(key, 0)]  # The others are leaves.
+            batches = itertools.chain(batches, pool.tree.scan_forks(), [pinned])
         async for keys in pace(batches):
             for key in keys:
                 yield key
                 await self._pause_if_due()
         for key in await self._list_disk_ends(wanted):
-            yield key
+            if not self._is_leaf_in_memory(key):  # Those have been yielded or counted.
+                yield key
             await self._pause_if_due()
+
+    async def _select_leaves(self, wanted: ListPrompts, max_leaves: int) -> Iterable[list[BlockKey]]:
+        """Return batches with the keys of the best leaves in memory, and count the others. A store can have millions."""
+        tree = self._pool.tree
+        if tree.tails:  # A hybrid model's leaves say nothing about the rank of their prefixes.
+            return tree.scan_ends(with_forks=False)
+        best = BestLeaves(tree.core, wanted, max_leaves)
+        async for leaves in pace(tree.scan_leaves()):
+            best.add(leaves)
+        self._num_unranked += best.num_dropped
+        return [best.list_keys()]
+
+    def _is_leaf_in_memory(self, key: BlockKey) -> bool:
+        return key in self._memory and not self._pool.num_children.get(key, 0)
 
     async def _list_disk_ends(self, wanted: ListPrompts) -> list[BlockKey]:
         """Return the keys of the blocks on disk that may be the last block of a cached prompt, for a listing of prompts.
@@ -278,8 +295,12 @@ class Catalog:
             self._num_unranked += num_ends - len(newest)
         rows = disk.slots.rows[newest]
         rows = rows[np.argsort(rows[:, TURN])[::-1]]
-        pairs = zip(list_keys(rows), list_keys(rows, PARENT), strict=True)
-        return [each for key, parent in pairs for each in ((key, parent) if wanted.shared or is_tail(key) else (key,))]
+        keys = []
+        for key, parent, is_child in zip(list_keys(rows), list_keys(rows, PARENT), has_parent(rows).tolist(), strict=True):
+            keys.append(key)
+            if is_child and (wanted.shared or is_tail(key)):
+                keys.append(parent)
+        return keys
 
     async def _search(self, digits: str) -> set[BlockKey]:
         """Return the keys of the stored KV blocks that start with the hex ``digits``. It stops at about _MAX_DISK_ENDS."""

@@ -22,7 +22,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control import placement
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool
 from kvferry.stored import StoredPrompt, StoredPrompts
-from kvferry.types import OwnerId, PoolCounts
+from kvferry.types import OwnerId, Pin, PoolCounts
 from tests.kvstore.daemon.local_sidecars import daemons, store
 from tests.support.daemons import CALL_SECONDS, Worker, worker_info
 
@@ -123,6 +123,36 @@ def test_listing_of_many_branches_is_exact_and_works_in_pieces(order, first, mon
     conversations = [each for each in listed.prompts if each.key != SYSTEM]
     assert int.from_bytes(conversations[0].key[:8]) == first
     assert max(counts) < 2000
+
+
+@pytest.mark.parametrize("filters", [{}, {"order": "hits"}, {"order": "size"}, {"tenant": ""}], ids=str)
+def test_python_work_of_a_listing_does_not_grow_with_the_number_of_values(filters, monkeypatch):
+    monkeypatch.setattr(catalog, "_NUM_SPARE_ENDS", 4)
+    totals = []
+    for num_values in (50, 50, 2000):  # The first round fills Python's caches.
+        pool = BlockPool(2000)
+        for number in range(num_values):
+            cache(pool, make_chain(number, 1), number)
+        listed, counts = count_calls(Catalog(pool, None).list_prompts(ListPrompts("", 3, shared=True, **filters), num_values))
+        assert [int.from_bytes(each.key[:8]) for each in listed.prompts] == [num_values - age for age in (1, 2, 3)]
+        assert listed.total == num_values
+        totals.append(sum(counts))
+    assert totals[2] == totals[1]
+
+
+def test_listing_counts_a_value_in_both_tiers_once_and_finds_an_old_pinned_one(monkeypatch):
+    monkeypatch.setattr(catalog, "_NUM_SPARE_ENDS", 4)
+    pool = BlockPool(100)
+    disk = DiskIndex(100)
+    for number in range(100):
+        [key] = make_chain(number, 1)
+        cache(pool, [key], number)
+        disk.place(Stored(key, None), 0)
+    pool.pin(make_chain(0, 1), Pin.SOFT)
+    listed, _ = count_calls(Catalog(pool, disk).list_prompts(ListPrompts("", 3, shared=True), 100))
+    assert listed.total == 100
+    listed, _ = count_calls(Catalog(pool, disk).list_prompts(ListPrompts("", 3, pinned_only=True), 100))
+    assert [each.key for each in listed.prompts] == make_chain(0, 1)
 
 
 async def test_eviction_of_a_shared_prefix_removes_its_descendants_in_pieces(tmp_path, monkeypatch):
