@@ -1149,10 +1149,13 @@ class PoolUsage(_message.Message):
     CONTROL_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    NUM_DISK_BLOCKS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     control: _builtins.str
     """The gRPC target of the pool's DaemonService."""
     error: _builtins.str
+    num_disk_blocks: _builtins.int
+    """The blocks in its disk tier, whether or not they are in memory too. Absent without a disk tier."""
     @_builtins.property
     def counts(self) -> Global___BlockCounts:
         """Absent if there is an error."""
@@ -1164,12 +1167,15 @@ class PoolUsage(_message.Message):
         control: _builtins.str = ...,
         counts: Global___BlockCounts | None = ...,
         error: _builtins.str = ...,
+        num_disk_blocks: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_num_disk_blocks", b"_num_disk_blocks", "counts", b"counts", "num_disk_blocks", b"num_disk_blocks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "counts", b"counts", "error", b"error", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_disk_blocks", b"_num_disk_blocks", "control", b"control", "counts", b"counts", "error", b"error", "node", b"node", "num_disk_blocks", b"num_disk_blocks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__num_disk_blocks: _TypeAlias = _typing.Literal["num_disk_blocks"]  # noqa: Y015
+    _WhichOneofArgType__num_disk_blocks: _TypeAlias = _typing.Literal["_num_disk_blocks", b"_num_disk_blocks"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__num_disk_blocks) -> _WhichOneofReturnType__num_disk_blocks | None: ...
 
 Global___PoolUsage: _TypeAlias = PoolUsage  # noqa: Y015
 

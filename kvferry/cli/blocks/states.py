@@ -47,7 +47,7 @@ async def _fetch(config: StatesConfig, client: AdminClient) -> tuple[list[pb.Poo
 
 def _to_json(pool: pb.PoolUsage, holds: Sequence[pb.Hold] | None) -> dict[str, Any]:
     counts = None if pool.error else {name: getattr(pool.counts, name) for name in (*_COUNTS, "idle")}
-    row = {"node": pool.node, "error": pool.error or None, "pool": counts}
+    row = {"node": pool.node, "error": pool.error or None, "pool": counts, "on_disk": get_optional(pool, "num_disk_blocks")}
     return row if holds is None else {**row, "held": [_hold_to_json(each) for each in holds if each.node == pool.node]}
 
 
@@ -68,10 +68,15 @@ def _hold_to_json(hold: pb.Hold) -> dict[str, Any]:
 
 def _show_counts(pools: Sequence[pb.PoolUsage]) -> None:
     table = new_table("node", "blocks", "empty", "cached", "owned", "leased", "quarantined")
+    has_disks = any(pool.HasField("num_disk_blocks") for pool in pools)
+    if has_disks:
+        table.add_column("on disk")
     for pool in pools:
         if not pool.error:
             counts = {name: getattr(pool.counts, name) for name in _COUNTS}
             counts["free"] -= counts["cached"]  # Cached blocks count as free, because they can be evicted.
+            if has_disks:
+                counts["on disk"] = pool.num_disk_blocks
             table.add_row(pool.node, *map(str, counts.values()))
     new_console().print(table if pools else "No sidecars are registered.")
 

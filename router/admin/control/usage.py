@@ -62,6 +62,7 @@ def describe_member(member: Member) -> pb.Instance:
                 control=each.control,
                 counts=_describe_counts(each.status.pool) if each.status else None,
                 error=redact(str(each.error)) if each.error else "",
+                num_disk_blocks=each.status.disk.blocks if each.status and each.status.disk else None,
             )
             for each in member.pools
         ],

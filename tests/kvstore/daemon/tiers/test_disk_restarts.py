@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -14,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
+from kvferry.cli import main
 from kvferry.common.protocol.restores import RESTORE_SECONDS
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.keys import BlockKey, Namespace, block_keys
@@ -244,6 +246,29 @@ async def test_peer_gets_the_blocks_before_a_damaged_one(tmp_path: Path) -> None
 
         await eventually(read, "listed and read", 60)
         assert await all_free(there)
+
+
+async def test_blocks_command_counts_the_blocks_on_disk_after_a_restart(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def run_blocks(*arguments: str) -> str:
+        assert await asyncio.to_thread(main, ["blocks", f"--daemon={running.info.control}", *arguments]) == 0
+        return capsys.readouterr().out
+
+    async def has_opened() -> bool:
+        disk = (await running.status()).disk
+        return disk is not None and disk.blocks == BLOCKS
+
+    async with daemon(tmp_path) as (_, worker):
+        await store(worker, KEYS)
+        await written(tmp_path, BLOCKS)
+    async with daemon(tmp_path) as (running, _):
+        await eventually(has_opened, "the disk tier is open", 60)
+        header, row = (await run_blocks()).splitlines()
+        assert header.split()[-2:] == ["on", "disk"]
+        assert row.split()[-1] == str(BLOCKS)
+        [pool] = json.loads(await run_blocks("--json"))
+        assert (pool["pool"]["cached"], pool["on_disk"]) == (0, BLOCKS)
 
 
 async def test_flipped_bit_in_any_byte_of_a_block_on_disk_is_a_miss(tmp_path: Path) -> None:
