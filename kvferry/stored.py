@@ -205,3 +205,4 @@ class LocatedBlocks:
     disk_slots: tuple[int, ...] = ()
     rank_keys: tuple[BlockKey, ...] = ()
     engine_hashes: tuple[bytes, ...] = ()
+    pin: Pin | None = None

@@ -2409,6 +2409,7 @@ class PrefixMatch(_message.Message):
     BLOCK_TOKENS_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     TIERS_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
     num_blocks: _builtins.int
     """Number of full blocks in the query, or 0 if that is unknown for this instance's block size."""
@@ -2417,6 +2418,8 @@ class PrefixMatch(_message.Message):
     block_tokens: _builtins.int
     key: _builtins.str
     """The key of the last of those blocks."""
+    pin: _builtins.str
+    """"soft" or "hard" if those leading blocks are pinned in host memory, as a prefix of their own or as part of a longer one."""
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierMatch]:
         """Only tiers that have some of the blocks."""
@@ -2430,10 +2433,11 @@ class PrefixMatch(_message.Message):
         block_tokens: _builtins.int = ...,
         key: _builtins.str = ...,
         tiers: _abc.Iterable[Global___TierMatch] | None = ...,
+        pin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_tokens", b"block_tokens", "instance", b"instance", "key", b"key", "num_blocks", b"num_blocks", "num_cached_blocks", b"num_cached_blocks", "tiers", b"tiers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_tokens", b"block_tokens", "instance", b"instance", "key", b"key", "num_blocks", b"num_blocks", "num_cached_blocks", b"num_cached_blocks", "pin", b"pin", "tiers", b"tiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

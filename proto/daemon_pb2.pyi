@@ -2090,10 +2090,13 @@ class LocateBlocksResponse(_message.Message):
     DISK_SLOTS_FIELD_NUMBER: _builtins.int
     RANK_KEYS_FIELD_NUMBER: _builtins.int
     ENGINE_HASHES_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
     num_cached: _builtins.int
     """Number of leading blocks in memory or on disk, in memory, and in the object store."""
     num_in_memory: _builtins.int
     num_in_objects: _builtins.int
+    pin: Global___Pin.ValueType
+    """The pin of the last of the leading blocks, if that is in memory."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The block keys that `key` or `request` stands for. Empty if it is unknown here."""
@@ -2119,10 +2122,11 @@ class LocateBlocksResponse(_message.Message):
         disk_slots: _abc.Iterable[_builtins.int] | None = ...,
         rank_keys: _abc.Iterable[_builtins.bytes] | None = ...,
         engine_hashes: _abc.Iterable[_builtins.bytes] | None = ...,
+        pin: Global___Pin.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_slots", b"disk_slots", "engine_hashes", b"engine_hashes", "host_slots", b"host_slots", "keys", b"keys", "num_cached", b"num_cached", "num_in_memory", b"num_in_memory", "num_in_objects", b"num_in_objects", "rank_keys", b"rank_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_slots", b"disk_slots", "engine_hashes", b"engine_hashes", "host_slots", b"host_slots", "keys", b"keys", "num_cached", b"num_cached", "num_in_memory", b"num_in_memory", "num_in_objects", b"num_in_objects", "pin", b"pin", "rank_keys", b"rank_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

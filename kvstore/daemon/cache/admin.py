@@ -94,15 +94,19 @@ class BlocksService:
         keys = wanted.keys or (await catalog.find_chain(wanted.key) if wanted.key else self.lookups.find_keys(wanted.request))
         if not keys:
             return LocatedBlocks()
+        num_in_objects = await self.objects.count_stored(keys) if self.objects else 0
+        num_cached = len(list(takewhile(catalog.get, keys)))
+        last = memory.get(keys[num_cached - 1]) if num_cached else None
         return LocatedBlocks(
             keys=() if wanted.keys else keys,
-            num_in_objects=await self.objects.count_stored(keys) if self.objects else 0,
-            num_cached=len(list(takewhile(catalog.get, keys))),
+            num_in_objects=num_in_objects,
+            num_cached=num_cached,
             num_in_memory=len(list(takewhile(memory.get, keys))),
             host_slots=tuple(block.id for block in map(memory.get, keys) if block),
             disk_slots=tuple(record.slot for record in map(disk.get, keys) if record),
             rank_keys=links.find_rank_keys(keys[-1]),
             engine_hashes=links.find_engine_hashes(keys),
+            pin=last.pin if last else None,
         )
 
     async def map_blocks(self, wanted: MapBlocks, _: rpc.Call) -> tuple[TierMap, ...]:

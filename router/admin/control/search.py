@@ -301,6 +301,7 @@ def _describe(match: Match) -> pb.PrefixMatch:
         num_cached_blocks=match.num_cached,
         block_tokens=match.member.block_tokens,
         key=next(iter(match.get_keys(match.num_cached)), ""),
+        pin=first.pin.value if first.pin else "",
     )
     for tier, slots in (("engine", match.engine_slots), ("host", first.host_slots), ("disk", first.disk_slots)):
         if slots:

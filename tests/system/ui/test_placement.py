@@ -79,6 +79,7 @@ def test_prefix_can_be_pinned_unpinned_and_evicted(ui, cluster):
     ui.click("Pin")
     ui.dialog.get_by_label("Hard pin").check()
     ui.confirm("Pin")
+    expect(ui.selection.get_by_role("listitem").filter(has_text=stored.holder)).to_contain_text("hard pin")
     ui.click("Clear selection")
     ui.expect_cells(stored.holder, 5, "pinned")
 
@@ -86,10 +87,27 @@ def test_prefix_can_be_pinned_unpinned_and_evicted(ui, cluster):
     ui.click("Unpin")
     ui.confirm("Unpin")
     expect(ui.row("Prefixes", "hard pin")).to_have_count(0)
+    expect(ui.selection).not_to_contain_text("hard pin")
     ui.search(stored.prompt)
     ui.click("Evict")
     ui.confirm("Evict")
     expect(ui.selection).to_contain_text("Not cached on any instance")
+
+
+def test_evicted_prompt_does_not_offer_to_evict_the_system_prompt_that_it_shared(ui, cluster):
+    prompts = [make_prompt("system", 3) + make_prompt(topic, 2) for topic in ("first", "second")]
+    for prompt in prompts:
+        cluster.complete(prompt=prompt, max_tokens=2).raise_for_status()
+    cluster.wait_quiet()
+    ui.search(prompts[1])
+    expect(ui.selection).to_contain_text("5 of 5 blocks")
+    ui.click("Evict")
+    ui.confirm("Evict")
+    expect(ui.selection).to_contain_text("Actions apply to the 3 leading blocks")
+    evict = ui.selection.get_by_role("button", name="Evict")
+    assert evict.count() == 0
+    ui.selection.locator("code").click()
+    expect(evict).to_be_visible()
 
 
 def test_dragging_zooms_and_the_back_button_returns(ui, cluster):

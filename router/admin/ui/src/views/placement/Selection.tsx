@@ -2,7 +2,7 @@ import { ActionButton } from "../../actions/ActionButton";
 import { formatTier } from "../../api/overview";
 import type { Query } from "../../api/queries";
 import type { LocatePrefixResponse, PrefixMatch } from "../../api/schema";
-import { Empty, Fact, Meter, Name, Notice, Panel } from "../../components/basics";
+import { Badge, Empty, Fact, Meter, Name, Notice, Panel } from "../../components/basics";
 import { IconButton } from "../../components/controls";
 import { PrefixLink } from "../../components/links";
 import { Loaded } from "../../components/status";
@@ -14,9 +14,12 @@ function Replica({ match }: { match: PrefixMatch }) {
   const total = Math.max(match.numBlocks, countBlocks(match));
   return (
     <li class="replica">
-      <strong>
-        <Name text={match.instance} />
-      </strong>
+      <span class="row">
+        <strong>
+          <Name text={match.instance} />
+        </strong>
+        {match.pin && <Badge tone="info">{match.pin} pin</Badge>}
+      </span>
       {match.tiers.map(({ tier, numBlocks }) => (
         <a key={tier} href={linkWith({ instance: match.instance, tier, blocks: "" })}>
           {formatTier(tier)} <Meter fraction={numBlocks / total} color="match" />
@@ -34,6 +37,8 @@ function Found({ located: { key, matches }, tenant }: { located: LocatePrefixRes
     .filter(({ tiers }) => tiers.length > 0)
     .sort((a, b) => b.numCachedBlocks * b.blockTokens - a.numCachedBlocks * a.blockTokens);
   const longest = found.find((match) => key && match.key === key);
+  // The leading blocks of a prompt that is gone, such as a system prompt, belong to other prompts.
+  const isPartial = longest !== undefined && longest.numCachedBlocks < longest.numBlocks;
   const holders = found.filter((match) => match.key === key).map(({ instance }) => instance);
   return (
     <div class="stack padded">
@@ -53,17 +58,18 @@ function Found({ located: { key, matches }, tenant }: { located: LocatePrefixRes
           </Fact>
         )}
       </dl>
-      {longest && longest.numCachedBlocks < longest.numBlocks && (
+      {isPartial && (
         <Notice tone="warn">
           Actions apply to the {pluralize(longest.numCachedBlocks, "leading block")} in host memory or on disk. Other prompts may
-          start the same way.
+          start the same way. To evict them all, select the key first.
         </Notice>
       )}
       {key && (
         <div class="row">
-          {(["pin", "unpin", "migrate", "evict"] as const).map((kind) => (
+          {(["pin", "unpin", "migrate"] as const).map((kind) => (
             <ActionButton key={kind} action={{ kind, key, holders }} />
           ))}
+          {!isPartial && <ActionButton action={{ kind: "evict", key, holders }} />}
         </div>
       )}
       <ul class="stack">
