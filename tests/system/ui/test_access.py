@@ -1,5 +1,6 @@
 """Keys, cross-site requests, the content security policy, and a router that is empty or gone."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -65,6 +66,22 @@ def test_actions_and_prompt_search_need_the_admin_key(browser, cluster):
         ui.click("Sign out")
         expect(ui.page.get_by_role("button", name="Read-only")).to_be_visible()
         assert ui.page.evaluate("sessionStorage.length") == 0
+
+
+def test_signing_in_keeps_the_pasted_prompt_and_signing_out_discards_it(browser, cluster):
+    stored = cluster.store("draft", 2)
+    with open_dashboard(browser, cluster.url, key=None) as ui:
+        box = ui.page.get_by_role("textbox", name="Search")
+        ui.search(stored.prompt)
+        ui.sign_in(ADMIN_KEY)
+        expect(box).to_have_attribute("placeholder", re.compile("Paste a prompt"))
+        assert box.input_value() == stored.prompt
+        ui.click("Locate")
+        ui.expect_cells(stored.holder, 2)
+        ui.click("Admin")
+        ui.click("Sign out")
+        expect(box).to_have_value("")
+        expect(ui.selection).to_have_count(0)
 
 
 def test_erasing_a_tenant_needs_a_typed_confirmation(ui, cluster):

@@ -7,6 +7,12 @@ from playwright.sync_api import expect
 from tests.system.ui.cluster import make_prompt
 from tests.system.ui.dashboard import ADMIN_KEY
 
+_ANNOUNCE_PASTE = """(element, text) => {
+  const clipboardData = new DataTransfer();
+  clipboardData.setData("text/plain", text);
+  element.dispatchEvent(new ClipboardEvent("paste", {clipboardData}));
+}"""
+
 
 def test_search_finds_a_new_prefix_by_text_tokens_key_and_request(ui, cluster):
     stored = cluster.store("confidential", 7)
@@ -41,6 +47,28 @@ def test_dashboard_search_finds_a_cached_chat_prompt_and_its_tenant_from_the_mes
     expect(ui.selection).to_contain_text("Actions apply to the 4 leading blocks")
     ui.search("too short")
     expect(ui.selection).to_contain_text("shorter than one block")
+
+
+def test_search_finds_prompts_whose_line_endings_the_browser_has_changed(ui, cluster):
+    ui.search(cluster.store("windows\r", 6).prompt)
+    expect(ui.selection).to_contain_text("6 of 6 blocks")
+
+    mixed = cluster.store("a\r\nb", 4).prompt
+    ui.page.get_by_role("textbox", name="Search").evaluate(_ANNOUNCE_PASTE, mixed)
+    ui.search(mixed)
+    expect(ui.selection).to_contain_text("4 of 4 blocks")
+
+
+def test_search_claims_an_eviction_only_for_a_request_that_had_blocks(ui, cluster):
+    for text in ("hello", "cmpl-never-sent-to-this-fleet"):
+        ui.search(text)
+        expect(ui.selection).to_contain_text("No sidecar remembers")
+        expect(ui.selection).not_to_contain_text("evicted")
+        ui.click("Clear selection")
+    ui.search(cluster.store("gone", 2).request_id)
+    ui.click("Evict")
+    ui.confirm("Evict")
+    expect(ui.selection).to_contain_text("Its blocks were evicted")
 
 
 def test_migrate_action_moves_a_prefix_on_the_placement_map(ui, cluster):

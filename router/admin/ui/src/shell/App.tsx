@@ -10,7 +10,7 @@ import { unique } from "../lib/collections";
 import { closeDialog, dialog } from "../lib/dialogs";
 import { formatCount, formatSentence } from "../lib/format";
 import { route } from "../lib/route";
-import { useStore } from "../lib/store";
+import { Store, useStore } from "../lib/store";
 import { KeyForm } from "./KeyForm";
 import { HelpDialog } from "./shortcuts";
 import { TopBar } from "./TopBar";
@@ -19,6 +19,9 @@ import { SecurityDialog, Warnings } from "./Warnings";
 
 const OVERDUE_SECONDS = 5;
 const SESSION_REFRESH_SECONDS = 15;
+
+const numSignOuts = new Store(0);
+apiKey.subscribe(() => (apiKey.value ? refreshAll() : numSignOuts.set(numSignOuts.value + 1)));
 
 function CurrentView() {
   const { view: name } = useStore(route);
@@ -108,6 +111,6 @@ function Dashboard() {
 }
 
 export function App() {
-  // Remounting discards everything that was loaded or typed under the previous key.
-  return <Dashboard key={useStore(apiKey)} />;
+  // Remounting discards everything that was loaded or typed before signing out.
+  return <Dashboard key={useStore(numSignOuts)} />;
 }

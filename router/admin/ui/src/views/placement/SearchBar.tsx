@@ -11,6 +11,7 @@ export function SearchBar({ onSearch }: { onSearch: (search?: Search) => void })
   const { models, isAdmin } = useOverview();
   const form = useRef<HTMLFormElement>(null);
   const input = useRef<HTMLTextAreaElement>(null);
+  const pasted = useRef("");
   const { submit, isBusy, error } = useSubmit(async () => {
     const fields = new FormData(form.current ?? undefined);
     const read = (name: string) => String(fields.get(name) ?? "");
@@ -19,7 +20,7 @@ export function SearchBar({ onSearch }: { onSearch: (search?: Search) => void })
     onSearch(undefined);
     if (!text.trim()) return;
     const scope = { model: read("model"), tenant: read("tenant"), cacheSalt: read("salt") };
-    const candidates = parseSearch(text, parseOption(read("kind"), SEARCH_KINDS, "auto"), scope, isAdmin);
+    const candidates = parseSearch(text, pasted.current, parseOption(read("kind"), SEARCH_KINDS, "auto"), scope, isAdmin);
     const allowed = candidates.filter(({ requestId }) => isAdmin || requestId);
     if (allowed.length > 0) onSearch(await resolveSearch(allowed));
     else dialog.set("key");
@@ -43,6 +44,9 @@ export function SearchBar({ onSearch }: { onSearch: (search?: Search) => void })
                   ? "Paste a prompt, token IDs, a block key or a request ID"
                   : "Paste a request ID. Prompts and keys need the admin key."
               }
+              onPaste={(event) => {
+                pasted.current = event.clipboardData?.getData("text/plain") ?? "";
+              }}
               onKeyDown={(event) => event.key === "Enter" && !event.shiftKey && !event.isComposing && submit(event)}
             />
             <kbd>/</kbd>

@@ -82,7 +82,10 @@ function Found({ located: { key, matches }, tenant }: { located: LocatePrefixRes
 }
 
 function explainAbsence(search: Search, { matches }: LocatePrefixResponse): string {
-  if (search.key || search.requestId) return "Its blocks were evicted, or were never stored.";
+  if (search.key) return "No instance has all blocks up to this key. They were evicted, or were never stored.";
+  if (search.requestId && matches.some(({ numBlocks }) => numBlocks > 0)) return "Its blocks were evicted, or were never stored.";
+  if (search.requestId)
+    return "No sidecar remembers the blocks of a request with this ID. If you meant a prompt, it is not cached, or is shorter than one block.";
   if (matches.length > 0 && matches.every(({ numBlocks }) => numBlocks === 0))
     return "The prompt is shorter than one block, and only full blocks are cached.";
   return "A prompt must match from its first token, with the same model, tenant and cache salt.";

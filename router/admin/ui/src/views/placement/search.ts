@@ -1,5 +1,6 @@
 import { ApiError, call, toApiError } from "../../api/client";
 import type { LocatePrefixResponse, PrefixMatch, PrefixQuery } from "../../api/schema";
+import { unique } from "../../lib/collections";
 
 export type Search = Partial<PrefixQuery>;
 
@@ -29,19 +30,26 @@ function guessKinds(input: string, isAdmin: boolean): Exclude<Kind, "auto">[] {
   return /^[!-~]{1,128}$/.test(input) ? ["request", "text"] : ["text", "chat"];
 }
 
+/** Returns what a prompt may have been before the browser turned its line endings into LF. `pasted` is the latest paste. */
+function listOriginals(text: string, pasted: string): string[] {
+  const restored = text.replace(pasted.replace(/\r\n?/g, "\n"), () => pasted);
+  return unique([restored, text, text.replaceAll("\n", "\r\n")]);
+}
+
 /** Returns the queries to try for the input. `scope` holds the model, tenant and salt. */
-export function parseSearch(text: string, kind: Kind, scope: Search, isAdmin: boolean): Search[] {
+export function parseSearch(text: string, pasted: string, kind: Kind, scope: Search, isAdmin: boolean): Search[] {
   const input = text.trim();
   if (kind === "tokens" && !TOKEN_LIST.test(input))
     throw new ApiError(400, "Token IDs must be integers separated by commas or spaces.");
-  const searches = {
-    text: { ...scope, text },
-    chat: { ...scope, text, chat: true },
-    tokens: { ...scope, tokenIds: input.match(/\d+/g)?.map(Number) },
-    key: { key: input.toLowerCase().replace(/^0x/, "") },
-    request: { requestId: input },
+  const prompts = listOriginals(text, pasted).map((each) => ({ ...scope, text: each }));
+  const searches: Record<Exclude<Kind, "auto">, Search[]> = {
+    text: prompts,
+    chat: prompts.map((each) => ({ ...each, chat: true })),
+    tokens: [{ ...scope, tokenIds: input.match(/\d+/g)?.map(Number) }],
+    key: [{ key: input.toLowerCase().replace(/^0x/, "") }],
+    request: [{ requestId: input }],
   };
-  return (kind === "auto" ? guessKinds(input, isAdmin) : [kind]).map((each) => searches[each]);
+  return (kind === "auto" ? guessKinds(input, isAdmin) : [kind]).flatMap((each) => searches[each]);
 }
 
 /** Yields the candidates, and then those that name no tenant once more for each of the largest tenants. */
