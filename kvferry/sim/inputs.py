@@ -69,11 +69,6 @@ def build_routing(options: OfflineOptions, policy: str, seed: int) -> Routing:
     return Routing(name, objectives, options.dispatch, options.admission, options.kv_events, seed, options.routers)
 
 
-def load_windows(options: SimOptions, num_windows: int, max_requests: int) -> list[list[Request]]:
-    """Return the windows of :func:`load_workload`."""
-    return load_workload(options, num_windows, max_requests).windows
-
-
 def load_workload(options: SimOptions, num_windows: int, max_requests: int) -> Workload:
     """Return consecutive windows of equal size from the start of the trace, or chats from consecutive seeds.
 

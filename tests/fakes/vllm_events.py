@@ -1,6 +1,6 @@
 """Builds vLLM's KV cache events without vLLM."""
 
-from kvferry.bench.router.feed import MockFeed
+from tests.fakes.cache_feed import MockFeed
 
 SIZE = 32
 PROMPT = "0123456789abcdef" * 16

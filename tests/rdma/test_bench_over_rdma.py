@@ -15,13 +15,13 @@ COMMAND = [sys.executable, "-m", "kvferry.cli", "bench", "transfer", "--json", "
 @pytest.mark.timeout(300)
 def test_bench_runs_every_pattern_and_perftest() -> None:
     beside = ["--perftest"] if shutil.which("ib_write_bw") else []
-    command = [*COMMAND, "--rounds=1", "--patterns=scattered,contiguous,many", *beside]
+    command = [*COMMAND, "--rounds=1", "--patterns=scattered,contiguous", *beside]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert {(row["path"], row["error"]) for row in found["rows"]} == {("rdma", None)}
     assert all(row["gbps"] > 0 for row in found["rows"])
-    assert {row["pattern"] for row in found["rows"]} == {"scattered", "contiguous", "many"}
+    assert {row["pattern"] for row in found["rows"]} == {"scattered", "contiguous"}
     assert {ratio["against"] for ratio in found["ratios"]} == ({"perftest"} if beside else set())
 
 

@@ -4,7 +4,7 @@
 - ``instances`` is kvferry, from this checkout or from a ``baseline``. ``nixl`` is NIXL, and ``raw`` has bare transfers.
 - ``drivers`` is the code of their processes, and ``noop`` the verbs provider that moves no payload.
 - ``pools`` chooses and verifies blocks.
-- ``samples`` are reduced by ``results``, compared by ``ratios`` and ``targets``, and printed by ``report``.
+- ``samples`` are reduced by ``results``, compared by ``ratios``, and printed by ``report``.
 
 Read ``command.py`` first.
 """

@@ -14,7 +14,6 @@ from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.handoff.ratios import list_ratios
 from kvferry.bench.handoff.report import show
 from kvferry.bench.handoff.results import Case, list_costs, list_rows
-from kvferry.bench.handoff.targets import check_targets
 from kvferry.bench.transfer.contenders.registry import Impl, peer_impl
 from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
@@ -43,8 +42,7 @@ def _print_results(config: BenchHandoffConfig, measured: list[dict[int, Case]]) 
     costs = [cost for case in cases for cost in list_costs(case)]
     ratios = [ratio for case in cases for ratio in list_ratios(list_rows(case), list_costs(case))]
     if config.json:
-        targets = [each for total in measured[0] for each in check_targets(total, [list_rows(by[total])[0] for by in measured])]
-        print(json.dumps({"rows": rows, "costs": costs, "ratios": ratios, "targets": targets}, default=asdict))
+        print(json.dumps({"rows": rows, "costs": costs, "ratios": ratios}, default=asdict))
     else:
         show(rows, costs, ratios)
 

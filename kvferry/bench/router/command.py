@@ -98,8 +98,6 @@ async def _compare_routers(
         prefills = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(_NUM_PREFILLS)]
         decodes = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(_NUM_DECODES)]
         commands = build_commands(peer, [each.url for each in prefills], [each.url for each in decodes], run_dir)
-        if config.without_failover:
-            commands["kvferry without failover"] = [*commands["kvferry"], "--max-failovers=0", _OWN_DIRECTORY]
         routers = [await stack.enter_async_context(start_router(name, command, run_dir)) for name, command in commands.items()]
         rounds: dict[str, list[Round]] = {name: [] for name in commands}
         for number, chats in enumerate(workloads, 1):

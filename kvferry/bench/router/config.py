@@ -18,7 +18,6 @@ class BenchRouterConfig(Common):
     vllm_router: str = option(
         "", "Name or path of a vllm-router executable to compare with.", group="comparison", metavar="COMMAND"
     )
-    without_failover: bool = option(False, "Also measure kvferry with --max-failovers=0.", group="comparison")
     rounds: int = _workload(3, "Number of rounds. Each has its own seed, and each router runs once per round.", positive=True)
     chats: int = _workload(128, "Multi-turn chats per round.", positive=True)
     streams: int = _workload(64, "Concurrent streams for measuring the CPU time per token.", positive=True)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path as FilePath
 
-from kvferry.bench.transfer.contenders.base import Prepared, Setup, Target
+from kvferry.bench.transfer.contenders.base import Move, Setup, Target
 from kvferry.bench.transfer.contenders.registry import Impl, make_initiator, make_target
 from kvferry.bench.transfer.devices import RdmaPort
 from kvferry.bench.transfer.memory import Region
@@ -87,20 +87,17 @@ def run_initiator(plan: ChildSpec, orders: Connection) -> None:
             orders.send(_run(prepared, task, cpu_clock(plan.target_pid)))
 
 
-def _run(prepared: Prepared, task: Task, target_clock: Callable[[], float]) -> Timing:
+def _run(prepared: list[Move], task: Task, target_clock: Callable[[], float]) -> Timing:
     """Run the prepared batches and measure wall time and the CPU time of both processes."""
-    moves = [*prepared.moves] * task.turns
+    moves = prepared * task.turns
     clock = time.perf_counter
     durations: list[float] = []
     cpu = time.process_time() + target_clock()
     start_time = clock()
-    if task.together and prepared.together is not None:
-        durations = prepared.together(task.turns)
-    else:
-        for move in moves:
-            started = clock()
-            move()
-            durations.append(clock() - started)
+    for move in moves:
+        started = clock()
+        move()
+        durations.append(clock() - started)
     seconds = clock() - start_time
     return Timing(seconds, time.process_time() + target_clock() - cpu, tuple(durations))
 

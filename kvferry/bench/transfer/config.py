@@ -27,11 +27,10 @@ class BenchPeer(Enum):
 
 
 class BenchPattern(Enum):
-    """An access pattern: where the pages of a transfer are and how they are batched."""
+    """An access pattern: where the pages of a transfer are."""
 
     SCATTERED = "scattered"
     CONTIGUOUS = "contiguous"
-    MANY = "many"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -43,7 +42,7 @@ class BenchConfig(RdmaOptions):
     rounds: int = _workload(5, "Number of rounds. Each contender runs every measurement once per round.", positive=True)
     patterns: tuple[BenchPattern, ...] = _workload(
         (BenchPattern.SCATTERED,),
-        "Access patterns. scattered: random pages in one batch. contiguous: adjacent pages. many: 64 concurrent batches.",
+        "Access patterns. scattered: random pages in one batch. contiguous: adjacent pages.",
         some_of(*BenchPattern),
     )
     paths: tuple[DataPath, ...] = _transport(

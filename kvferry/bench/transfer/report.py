@@ -19,7 +19,6 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
     for pattern in dict.fromkeys(row.pattern for row in rows):
         _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
     console.print("threads: per process, counting those that move data or busy-poll")
-    _show_many(console, rows)
     if not found:
         return
     table = _build_table("kvferry / contender", ["path", "pattern", "contender"], [*_PAGE, "GB/s", "CPU", "p50"])
@@ -65,17 +64,6 @@ def show_sweep(console: Console, gains: Mapping[tuple[int, str], float], flags: 
 def _format_cells(row: Row) -> list[str]:
     figures = ((row.gbps, 2), (row.cpu_s_per_gb, 2), (row.p50_us, 1), (row.p99_us, 0), (row.peak_mib, 0), (row.own_mib, 0))
     return [_format_number(value, digits) for value, digits in figures]
-
-
-def _show_many(console: Console, rows: Sequence[Row]) -> None:
-    many = [row for row in rows if row.finish_spread is not None]
-    if not many:
-        return
-    table = _build_table("Concurrent batches", ["", "path"], ["streams", *_PAGE, "GB/s", "sequential GB/s", "last/first finish"])
-    for row in many:
-        figures = [_format_number(value, 2) for value in (row.gbps, row.single_gbps, row.finish_spread)]
-        table.add_row(row.impl, row.path, _format_number(row.streams, 0), size_text(row.size), *figures)
-    console.print(table)
 
 
 def _build_table(title: str, names: Sequence[str], figures: Sequence[str]) -> Table:

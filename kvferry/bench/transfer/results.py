@@ -33,8 +33,6 @@ class SampleSet:
 
     samples: list[Sample] = field(default_factory=list)
     latencies: list[float] = field(default_factory=list)
-    single_gbps: list[float] = field(default_factory=list)
-    finish_spreads: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +46,6 @@ class Row:
         peak_mib: Peak RSS of both processes, including the shared regions.
         own_mib: RSS of both processes after a transfer, excluding shared memory.
         threads: The configured number of shm copy threads, where 0 means automatic. None for peers and other paths.
-        single_gbps: For the "many" pattern, throughput with one batch in flight.
-        finish_spread: For the "many" pattern, the latest finish time divided by the earliest.
         error: The failure that prevented some or all rounds.
         data_threads: Threads per process that move data or busy-poll for it.
         variant: In a sweep, the flag by which this row differs from the base settings.
@@ -70,8 +66,6 @@ class Row:
     own_mib: float | None
     threads: int | None = None
     streams: int | None = None
-    single_gbps: float | None = None
-    finish_spread: float | None = None
     error: str | None = None
     data_threads: int | None = None
     variant: str | None = None
@@ -116,8 +110,6 @@ def summarize_samples(row: Row, found: SampleSet) -> Row:
         rounds=len(found.samples),
         peak_mib=max((each.peak_mib for each in found.samples if each.peak_mib is not None), default=None),
         own_mib=max((each.own_mib for each in found.samples if each.own_mib is not None), default=None),
-        single_gbps=median(found.single_gbps),
-        finish_spread=median(found.finish_spreads),
     )
 
 

@@ -19,13 +19,12 @@ from kvferry.bench.transfer.perftest import Perftest
 from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.results import Row, Sample, SampleSet, summarize_samples
 from kvferry.bench.transfer.sweep import Variant, list_variants
-from kvferry.bench.transfer.workload import BATCHES, Task, Timing, Warmup, Workload
+from kvferry.bench.transfer.workload import Task, Timing, Warmup, Workload
 from kvferry.types import Path
 
 _LATENCY_OPS = 2000  # Single-page transfers timed per round.
 _LATENCY_PAGES = 32
 _SWEEP_STREAMS = (1, 2, 4, 8)
-_MANY_REPEATS = 8  # Batches that each concurrent caller sends back to back in the "many" pattern.
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +42,7 @@ class Contender:
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """A combination of access pattern, page size in bytes and direction that every contender runs."""
+    """A combination of access pattern and page size in bytes that every contender runs."""
 
     pattern: BenchPattern
     size: int
@@ -106,7 +105,7 @@ class Runner:
             advance()
         for round_index, measurement in itertools.product(range(self._config.rounds), self.measurements):
             for contender in self.contenders:
-                if contender in self._pairs and _is_supported(contender, measurement):
+                if contender in self._pairs:
                     samples = self._samples.setdefault((contender, measurement), SampleSet())
                     with self._record_failure(contender):
                         self._run_measurement(self._pairs[contender], measurement, round_index, samples)
@@ -114,12 +113,11 @@ class Runner:
         self._regions.check_sources()
 
     def rows(self) -> Iterator[Row]:
-        """Yield one result row for each contender and each measurement that it supports."""
+        """Yield one result row for each contender and each measurement."""
         for measurement in self.measurements:
             for contender in self.contenders:
-                if _is_supported(contender, measurement):
-                    samples = self._samples.get((contender, measurement), SampleSet())
-                    yield summarize_samples(self._empty_row(contender, measurement), samples)
+                samples = self._samples.get((contender, measurement), SampleSet())
+                yield summarize_samples(self._empty_row(contender, measurement), samples)
 
     def close(self) -> None:
         """Stop the processes of all contenders."""
@@ -165,21 +163,11 @@ class Runner:
         if isinstance(pair, Perftest):
             samples.samples.append(pair.measure(size, config.total))
             return
-        many = measurement.pattern is BenchPattern.MANY
-        if many:
-            batches = min(BATCHES, config.total // size)
-            pages = max(1, min(BATCHES, config.total // size // BATCHES))
-            work = self._build_workload(measurement, round_index, batches * pages * size, batches)
-            sequential, _ = self._measure(pair, work)
-            samples.single_gbps.append(work.total / sequential.seconds / 1e9)
-        else:
-            if measurement.pattern is BenchPattern.SCATTERED:
-                samples.latencies += self._measure_latencies(pair, measurement, round_index)
-            work = self._build_workload(measurement, round_index, config.total)
-        timing, sample = self._measure(pair, work, turns=_MANY_REPEATS if many else 1, together=many)
+        if measurement.pattern is BenchPattern.SCATTERED:
+            samples.latencies += self._measure_latencies(pair, measurement, round_index)
+        work = self._build_workload(measurement, round_index, config.total)
+        _, sample = self._measure(pair, work)
         samples.samples.append(sample)
-        if many:
-            samples.finish_spreads.append(max(timing.each) / min(timing.each))
 
     def _measure_latencies(self, pair: Pair, measurement: Measurement, round_index: int) -> list[float]:
         """Return single-page latencies in seconds, after an equally long warm-up. Larger pages get fewer samples."""
@@ -190,11 +178,11 @@ class Runner:
         timing, _ = self._measure(pair, work, turns=2 * turns)
         return list(timing.each[turns * pages :])
 
-    def _measure(self, pair: Pair, work: Workload, *, turns: int = 1, together: bool = False) -> tuple[Timing, Sample]:
+    def _measure(self, pair: Pair, work: Workload, *, turns: int = 1) -> tuple[Timing, Sample]:
         check = self._regions.before(work)
         pair.forget_peak()
         with pair.turn():
-            timing = pair.measure(Task(next(self._task_ids), work, turns, together))
+            timing = pair.measure(Task(next(self._task_ids), work, turns))
             usage = pair.usage()
         check.verify()
         return timing, Sample(work.total * turns, timing.seconds, timing.cpu_seconds, usage.peak_mib, usage.own_mib)
@@ -226,7 +214,3 @@ class Runner:
             error=self.errors.get(contender),
             data_threads=count_data_threads(contender.impl, contender.path, self._config.threads, contender.streams),
         )
-
-
-def _is_supported(contender: Contender, measurement: Measurement) -> bool:
-    return contender.impl.at_once or measurement.pattern is not BenchPattern.MANY

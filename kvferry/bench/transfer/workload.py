@@ -16,8 +16,6 @@ from kvferry.bench.transfer.config import BenchPattern
 
 Offsets = npt.NDArray[np.uint64]
 
-BATCHES = 64
-"""The number of concurrent batches in the "many" pattern, and the maximum number of pages per batch."""
 _SCATTER_FACTOR = 16
 _MAX_REGION_BYTES = 1 << 30
 
@@ -98,19 +96,18 @@ class PageList:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A request to run each batch of ``work`` ``turns`` times. The batches run concurrently if ``together`` is set."""
+    """A request to run each batch of ``work`` ``turns`` times."""
 
     number: int
     work: Workload | Warmup | PageList
     turns: int = 1
-    together: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
     """A task's wall time and the CPU time of both processes, in seconds.
 
-    ``each`` holds the duration of each batch or, for concurrent batches, its finish time since the common start.
+    ``each`` holds the duration of each batch.
     """
 
     seconds: float

@@ -5,7 +5,6 @@ A *trace* is a recorded sequence of requests with their arrival times and length
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace
@@ -19,34 +18,25 @@ from kvferry.sim.traces.mooncake import parse_mooncake
 from kvferry.sim.traces.request import BLOCK_TOKENS, TraceRequest
 from kvferry.sim.traces.timing import TICKS_PER_SECOND, Timing, detect_timing, state_timing
 
-__all__ = ["BLOCK_TOKENS", "TraceRequest", "load_trace", "read_trace"]
-
-log = logging.getLogger(__name__)
+__all__ = ["BLOCK_TOKENS", "TraceRequest", "load_timed_trace"]
 
 
-def load_trace(path: Path, *, block_tokens: int | None = None, max_requests: int | None = None) -> list[TraceRequest]:
-    """Read a trace from a file or pipe and return its requests in arrival order.
+def load_timed_trace(
+    path: Path, *, block_tokens: int | None = None, max_requests: int | None = None, unit: str | None = None
+) -> tuple[list[TraceRequest], Timing]:
+    """Read a trace from a file or pipe. Return its requests in arrival order, and how the timestamps were read.
 
     The format, compression (gzip, bzip2, xz), encoding (UTF-8, UTF-16, UTF-32) and unit of time are detected from the content.
 
     Args:
         block_tokens: Tokens per block ID. If given, lengths are required and IDs are optional. Otherwise only the IDs are read.
         max_requests: Stop reading after this many requests.
+        unit: Overrides the detection of the unit of time.
 
     Raises:
         ConfigError: The file cannot be opened.
         InvalidRequestError: The content is malformed. The message names the file, the line and the cause.
     """
-    requests, timing = load_timed_trace(path, block_tokens=block_tokens, max_requests=max_requests)
-    if timing.unit != "ms":
-        log.warning("The trace's timestamps are %s.", timing.description)
-    return requests
-
-
-def load_timed_trace(
-    path: Path, *, block_tokens: int | None = None, max_requests: int | None = None, unit: str | None = None
-) -> tuple[list[TraceRequest], Timing]:
-    """Like :func:`load_trace`, but also return how the timestamps were read. ``unit`` overrides the detection of their unit."""
     source = str(path)
     try:
         with path.open("rb") as file, closing(read_lines(file, source)) as lines:
@@ -60,12 +50,6 @@ def load_timed_trace(
     if is_csv:
         return requests, Timing("ms", "dates and times")
     return _convert_times(requests, source, unit)
-
-
-def read_trace(lines: Iterable[str], source: str = "trace") -> list[TraceRequest]:
-    """Parse the times and block IDs of a Mooncake trace. Raises InvalidRequestError that names ``source`` and the line."""
-    requests, _ = _convert_times(list(parse_mooncake(lines, source, None)), source, None)
-    return requests
 
 
 def _is_csv(head: Iterable[str]) -> bool:

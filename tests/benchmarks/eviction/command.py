@@ -19,7 +19,7 @@ from rich.table import Table
 from kvferry.errors import ConfigError
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
-from kvferry.sim.traces import BLOCK_TOKENS, TraceRequest, load_trace
+from kvferry.sim.traces import BLOCK_TOKENS, TraceRequest, load_timed_trace
 from kvferry.types import Eviction
 from tests.benchmarks.eviction.config import BenchEvictionConfig
 from tests.benchmarks.eviction.replay import clairvoyant_hits, fifo_hits, pool_hits, replay
@@ -53,7 +53,7 @@ def run(config: BenchEvictionConfig) -> int:
         ConfigError: The trace is unreadable or empty.
         InvalidRequestError: The trace is malformed.
     """
-    trace = load_trace(config.trace)
+    trace, _ = load_timed_trace(config.trace)
     num_requested = sum(len(request.keys) for request in trace)
     if not num_requested:
         raise ConfigError(f"the trace {config.trace} contains no blocks")

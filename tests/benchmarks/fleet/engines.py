@@ -13,12 +13,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from kvferry.bench.router.engine import TOKEN, VOCAB_SIZE, encode_tokens, get_models
-from kvferry.bench.router.feed import MockFeed
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL
 from kvferry.common.protocol import cache_runs
 from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport, OptionalFeature
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, Action, Feature
 from kvferry.router.fleet.features import PROBE_HEADERS
+from tests.fakes.cache_feed import MockFeed
 
 PROMPT_TOKENS = 100_000
 

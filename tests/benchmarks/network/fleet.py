@@ -14,7 +14,6 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry.bench.handoff.drivers.concurrent import ConcurrentRank, Handoff, KvferryRank, run_concurrent_rank
 from kvferry.bench.handoff.drivers.rank import RankSpec
 from kvferry.bench.handoff.drivers.sidecar import run_sidecar
 from kvferry.bench.handoff.instances import list_layout_fields
@@ -32,6 +31,7 @@ from kvferry.types import RequestId, Role
 from tests.benchmarks.network.config import BenchNetworkConfig
 from tests.benchmarks.network.libraries import LibrarySpec, MooncakeReader, NixlReader
 from tests.benchmarks.network.network import Host, Network
+from tests.benchmarks.network.ranks import ConcurrentRank, Handoff, KvferryRank, run_concurrent_rank
 from tests.benchmarks.network.workload import Job
 
 LIBRARIES: dict[str, Callable[[LibrarySpec], ConcurrentRank]] = {

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.bench.handoff.drivers.concurrent import POLL_SECONDS, ConcurrentRank, Handoff
 from kvferry.bench.handoff.drivers.nixl_rank import list_variables
 from kvferry.bench.transfer.memory import Region
 from kvferry.common.options import set_foreign_variables
@@ -20,6 +19,7 @@ from kvferry.layout import Layout
 from kvferry.types import Path, Role
 from tests.benchmarks.network.namespaces import remount_sysfs
 from tests.benchmarks.network.network import HOST_DEVICE
+from tests.benchmarks.network.ranks import POLL_SECONDS, ConcurrentRank, Handoff
 
 _MOONCAKE_QUEUE = 65535
 _MOONCAKE_VARIABLES = {

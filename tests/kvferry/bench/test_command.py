@@ -56,12 +56,9 @@ def test_json_output_has_rows_and_ratios() -> None:
 
 @pytest.mark.slow
 def test_transfer_benchmark_measures_each_requested_access_pattern_over_shm_and_tcp() -> None:
-    rows, _ = rows_of("--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous", "--patterns=many")
+    rows, _ = rows_of("--sizes=4KiB", "--total=1MiB", "--rounds=1", "--patterns=contiguous")
     assert {row["error"] for row in rows} == {None}
-    by_pattern = {pattern: [row for row in rows if row["pattern"] == pattern] for pattern in ("contiguous", "many")}
-    assert {(row["path"], row["op"]) for row in by_pattern["contiguous"]} == {("shm", "write"), ("tcp", "write")}
-    assert len(by_pattern["many"]) == 2
-    assert all(row["finish_spread"] >= 1 and row["single_gbps"] > 0 for row in by_pattern["many"])
+    assert {(row["path"], row["pattern"]) for row in rows} == {("shm", "contiguous"), ("tcp", "contiguous")}
 
 
 @pytest.mark.slow

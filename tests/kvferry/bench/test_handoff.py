@@ -16,9 +16,8 @@ from kvferry.bench.handoff.config import BenchModel, BenchPath
 from kvferry.bench.handoff.drivers.meter import Usage
 from kvferry.bench.handoff.pools import Pools, build_layout
 from kvferry.bench.handoff.ratios import list_ratios
-from kvferry.bench.handoff.results import Case, Row, list_costs, list_rows
+from kvferry.bench.handoff.results import Case, list_costs, list_rows
 from kvferry.bench.handoff.samples import Contender, Dispatch, Sample
-from kvferry.bench.handoff.targets import check_targets
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.cli import main
 
@@ -86,13 +85,6 @@ def test_cpu_costs_are_per_handoff_and_ratios_compare_with_the_best_competing_li
     report.show(rows, costs, ratios)
     output = capsys.readouterr().out
     assert ("NO PAYLOAD MOVED" in output, "busy-polls" in output, "target" in output.lower()) == (True, True, False)
-
-
-def test_performance_targets_are_judged_by_the_worst_result_among_models_and_sidecars():
-    row = Row("llama-70b-tp8", "tcp", 64 << 20, 3.8, 4.0, {"kvferry": 4.0}, 2.0, 0.5, (150, 90), (1, 2), (1, 1), (1, 1), {})
-    rows = [row, replace(row, model="deepseek-mla", sequential_gbps=2.0), replace(row, path="noop", raw_gbps={}, notify_ms=1.5)]
-    verdicts = [(0.5, False), (1.0, True), (0.5, True), (1.5, False), (90, False), (2, True)]
-    assert [(target.value, target.is_met) for target in check_targets(64 << 20, rows)] == verdicts
 
 
 def test_processes_of_a_baseline_import_its_checkout(tmp_path):

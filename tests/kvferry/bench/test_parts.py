@@ -25,7 +25,7 @@ from kvferry.bench.transfer.workload import Task, Warmup, Workload, region_bytes
 from kvferry.types import Path
 from tests.system.e2e.cluster_process import wait_until
 
-PATTERNS = [BenchPattern.SCATTERED, BenchPattern.CONTIGUOUS, BenchPattern.MANY]
+PATTERNS = [BenchPattern.SCATTERED, BenchPattern.CONTIGUOUS]
 REGION = 1 << 20
 SIZE = 4096
 

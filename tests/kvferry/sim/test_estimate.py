@@ -9,11 +9,11 @@ import pytest
 
 from kvferry.errors import ConfigError
 from kvferry.sim.config import PlanConfig
-from kvferry.sim.deployments import DEPLOYMENTS, estimate_deployment
 from kvferry.sim.estimate import estimate_prefill_engine, find_prefill_rate, find_step_time
 from kvferry.sim.fitted import FITTED
 from kvferry.sim.inputs import build_cluster
 from tests.kvferry.sim.shapes.published import DEEPSEEK_V3, GPT_OSS_120B, LLAMA_70B, MIXTRAL, QWEN3_235B
+from tests.sim.placement.deployments import DEPLOYMENTS, estimate_deployment
 
 FP8_LLAMA = {**LLAMA_70B, "quantization_config": {"quant_method": "fp8"}}
 DEEPSEEK = {"model": "deepseek-v3", "gpu": "h200", "gpus_per_instance": 8}

@@ -9,7 +9,7 @@ import pytest
 from kvferry.router.backends.proxy.request import _HIT_WEIGHT
 from kvferry.router.scheduling.policy import Demand, Failures, PlacementPolicy
 from kvferry.sim.config import CompareConfig, Scenario
-from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
+from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_workload
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import summarize
 from kvferry.sim.router import Simulation
@@ -84,7 +84,7 @@ def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", Scenario)
 def test_default_placement_is_no_worse_than_prefix(scenario):
-    [window] = load_windows(CONFIG, 1, 300)
+    [window] = load_workload(CONFIG, 1, 300).windows
     spec, requests = apply_scenario(scenario, build_cluster(CONFIG, 4, 4, CONFIG.store_bytes), window)
     num_runs = 3 if scenario is Scenario.OVERLOAD else 1
     ttfts = {}

@@ -6,8 +6,8 @@ import pytest
 
 from kvferry.errors import InvalidRequestError
 from kvferry.sim.config import PlanConfig
-from kvferry.sim.inputs import load_windows
-from kvferry.sim.traces import load_trace
+from kvferry.sim.inputs import load_workload
+from kvferry.sim.traces import load_timed_trace
 from kvferry.sim.workload import convert_trace
 
 HEADER = "TIMESTAMP,ContextTokens,GeneratedTokens\n"
@@ -22,7 +22,8 @@ JSONL = (
 def read(tmp_path):
     def run(text, **limits):
         (tmp_path / "trace").write_text(text)
-        return convert_trace(load_trace(tmp_path / "trace", block_tokens=512, **limits), 512)
+        requests, _ = load_timed_trace(tmp_path / "trace", block_tokens=512, **limits)
+        return convert_trace(requests, 512)
 
     return run
 
@@ -90,27 +91,28 @@ def write_times(timestamps):
         (1_750_000_000 * 10**9, 250 * 10**6, "ns"),
     ],
 )
-def test_unit_of_the_timestamps_is_detected(start, step, unit, read, caplog):
+def test_unit_of_the_timestamps_is_detected(start, step, unit, read, tmp_path):
     requests = read(write_times(start + step * n for n in range(40)))
     assert [each.seconds for each in requests] == pytest.approx([0.25 * n for n in range(40)], abs=1e-5)
-    assert ("timestamps are" in caplog.text) == (unit != "ms")
+    _, timing = load_timed_trace(tmp_path / "trace", block_tokens=512)
+    assert timing.unit == unit
 
 
 @pytest.mark.parametrize(("step", "unit", "seconds"), [(1, "s", 1), (0.25, "ms", 0.00025), (250_000, "us", 0.25)])
 def test_doubtful_unit_causes_a_warning_until_it_is_given(step, unit, seconds, tmp_path, caplog):
     path = tmp_path / "trace"
     path.write_text(write_times(step * n for n in range(40)))
-    [requests] = load_windows(PlanConfig(trace=path, trace_time_unit=unit), 1, 40)
+    [requests] = load_workload(PlanConfig(trace=path, trace_time_unit=unit), 1, 40).windows
     assert requests[1].seconds == pytest.approx(seconds)
     assert not caplog.text
-    load_windows(PlanConfig(trace=path), 1, 40)
+    load_workload(PlanConfig(trace=path), 1, 40)
     assert "Set --trace-time-unit" in caplog.text
 
 
 def test_microseconds_that_look_like_unix_seconds_cause_a_warning(tmp_path, caplog):
     path = tmp_path / "trace"
     path.write_text(write_times(1_800_000_000 + 250_000 * n for n in range(40)))
-    load_windows(PlanConfig(trace=path), 1, 40)
+    load_workload(PlanConfig(trace=path), 1, 40)
     assert "read as seconds, which gives only 4e-06 requests per second" in caplog.text
 
 

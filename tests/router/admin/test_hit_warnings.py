@@ -10,7 +10,6 @@ import pytest
 import zmq.asyncio
 from aiohttp import web
 
-from kvferry.bench.router.feed import MockFeed
 from kvferry.cli import main
 from kvferry.common.protocol import cache_runs
 from kvferry.common.protocol.trails import FEATURES_HEADER
@@ -19,6 +18,7 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.workers.feed.route import pull_updates
 from tests.fakes import https, sglang, vllm
+from tests.fakes.cache_feed import MockFeed
 from tests.fakes.cluster import eventually
 from tests.fakes.features import ReportingVllm
 

@@ -10,7 +10,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from kvferry.bench.router.feed import MockFeed
 from kvferry.common.prefixes.prefix_hashes import hash_blocks
 from kvferry.common.protocol.cache_runs import Update
 from kvferry.router.backends.proxy.kv_events import CacheMirror
@@ -21,6 +20,7 @@ from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.stored import MapBlocks
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.vllm.compat import cache_feed
+from tests.fakes.cache_feed import MockFeed
 
 
 class Model:

@@ -19,7 +19,7 @@ from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.config import CompareConfig
-from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
+from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_workload
 from kvferry.sim.results import summarize
 from kvferry.sim.router import Simulation, _register
 from kvferry.sim.workload import set_rate
@@ -192,7 +192,9 @@ def test_new_router_avoids_a_decode_instance_with_streams_from_before_its_start(
 @pytest.mark.parametrize("kv_events", [True, False])
 def test_three_simulated_routers_nearly_match_the_hit_ratio_and_goodput_of_a_single_router(kv_events):
     config = CompareConfig(kv_events=kv_events)
-    requests = set_rate(load_windows(config, 1, 500)[0], 6)  # Near saturation, so short a run depends mostly on its seed.
+    requests = set_rate(
+        load_workload(config, 1, 500).windows[0], 6
+    )  # Near saturation, so short a run depends mostly on its seed.
     routing = build_routing(config, "auto-remote", 0)
     runs = [Simulation(SPEC, replace(routing, num_routers=count)).run(requests) for count in (1, 3)]
     one, three = (summarize(each, build_objectives(config)) for each in runs)

@@ -13,14 +13,14 @@ from kvferry.router.scheduling.least_cost import LeastCost
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.terms import Terms
 from kvferry.sim.config import Admission
-from kvferry.sim.deployments import estimate_deployment
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.results import Objectives
 from kvferry.sim.router import Simulation
 from kvferry.sim.routing import Routing
-from kvferry.sim.traces import load_trace
+from kvferry.sim.traces import load_timed_trace
 from kvferry.sim.workload import convert_trace, set_rate
 from tests.sim.placement.compare import DEFAULT_POLICY, Result, compare_goodputs, measure
+from tests.sim.placement.deployments import estimate_deployment
 from tests.sim.placement.mix import Mix
 from tests.sim.placement.scenario import Phase, Scenario
 
@@ -59,7 +59,7 @@ def _load_scenario(path: Path, rate: float) -> Scenario:
     """Return the start of a trace, at ``rate`` requests per second on eight instances without stores."""
     engine = replace(estimate_deployment(_DEPLOYMENT), block_tokens=_BLOCK_TOKENS)
     cluster = ClusterSpec(engine=engine, num_prefills=0, num_decodes=0, num_pooled=8, nic_bandwidth=400e9 / 8, store_tokens=0)
-    trace = load_trace(path, block_tokens=_BLOCK_TOKENS, max_requests=1500)
+    trace, _ = load_timed_trace(path, block_tokens=_BLOCK_TOKENS, max_requests=1500)
     requests = set_rate(convert_trace(trace, _BLOCK_TOKENS), rate)
     return Scenario(path.name, _DEPLOYMENT, cluster, [Phase("steady", requests)], Objectives(2.0, 4096, 0.05))
 

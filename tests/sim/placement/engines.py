@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from kvferry.sim.deployments import DEPLOYMENTS, estimate_deployment
 from kvferry.sim.model.linear import build_linear_engine
 from kvferry.sim.model.timing import EngineSpec
+from tests.sim.placement.deployments import DEPLOYMENTS, estimate_deployment
 
 DENSE = "llama-70b-4xh100"
 EXPERTS = "gpt-oss-120b-h200"

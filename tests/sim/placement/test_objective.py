@@ -4,12 +4,12 @@ from dataclasses import replace
 from random import Random
 
 from kvferry.sim.config import Admission
-from kvferry.sim.deployments import estimate_deployment
 from kvferry.sim.model.spec import ClusterSpec, Request
 from kvferry.sim.results import Objectives, summarize
 from kvferry.sim.router import Simulation
 from kvferry.sim.routing import Routing
 from kvferry.sim.workload import set_rate
+from tests.sim.placement.deployments import estimate_deployment
 
 
 def test_responses_do_not_spread_until_they_bar_prompts_from_every_instance():

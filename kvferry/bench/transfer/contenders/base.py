@@ -21,20 +21,6 @@ Move = Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
-    """The batches of one measurement, ready to run.
-
-    Attributes:
-        moves: One call per batch.
-        together: Runs all batches concurrently, each the given number of times, and returns the seconds until each finished.
-            None if the contender runs only one batch at a time.
-    """
-
-    moves: Sequence[Move]
-    together: Callable[[int], list[float]] | None = None
-
-
-@dataclass(frozen=True, slots=True)
 class Setup:
     """The resources and settings of one side of a contender.
 
@@ -61,8 +47,8 @@ class Initiator(Protocol):
     def connect(self, address: bytes) -> None:
         """Connect to the ``address`` that the target's ``listen`` returned."""
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
-        """Prepare ``batches`` and invalidate the previous ones. ``number`` is a unique task ID shared by both sides."""
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
+        """Return one call per batch, and invalidate the previous ones. ``number`` is a unique task ID shared by both sides."""
 
     def close(self) -> None:
         """Close the connection."""

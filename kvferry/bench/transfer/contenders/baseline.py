@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 import kvferry.native._core as _core
-from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
+from kvferry.bench.transfer.contenders.base import Move, Setup
 from kvferry.bench.transfer.workload import Offsets, Pages
 
 _PORT = struct.Struct("<H")
@@ -31,8 +31,8 @@ class CopyInitiator:
     def connect(self, address: bytes) -> None:
         """Do nothing; both regions are already mapped."""
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(batch) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
+        return [self._move(batch) for batch in batches]
 
     def _move(self, batch: Pages) -> Move:
         local = self._setup.mine.array
@@ -101,8 +101,8 @@ class SocketInitiator:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._streams.sockets.append(stream)
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(self._streams.parts(batch.local, batch.lengths)) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
+        return [self._move(self._streams.parts(batch.local, batch.lengths)) for batch in batches]
 
     def _move(self, parts: list[tuple[Offsets, Offsets]]) -> Move:
         memory = self._streams.setup.mine.array

@@ -10,13 +10,12 @@ import os
 import socket
 import struct
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from kvferry.bench.transfer.contenders.base import Prepared, Setup
+from kvferry.bench.transfer.contenders.base import Move, Setup
 from kvferry.bench.transfer.contenders.rails import Rails
 from kvferry.bench.transfer.workload import Pages
 from kvferry.transfer.native import Endpoint, Link, Status, Verb, create_ring
@@ -86,11 +85,9 @@ class KvferryInitiator:
                 (link,) = _NUMBER.unpack(stream.recv(_NUMBER.size, socket.MSG_WAITALL))
                 self._link.add_stream(stream.fileno())
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
         prepared = [_Batch(Verb.WRITE, number, batch) for batch in batches]
-        return Prepared(
-            [functools.partial(self._move, batch) for batch in prepared], functools.partial(self._run_concurrently, prepared)
-        )
+        return [functools.partial(self._move, batch) for batch in prepared]
 
     def _move(self, batch: _Batch) -> None:
         number = self._submit(batch)
@@ -121,21 +118,6 @@ class KvferryInitiator:
         if status:
             raise RuntimeError(f"the link rejected a batch with status {Status(status).name}")
         return number
-
-    def _run_concurrently(self, batches: Sequence[_Batch], turns: int) -> list[float]:
-        start_time = time.perf_counter()
-        in_flight = {self._submit(batch): (batch, turns - 1) for batch in batches}
-        finished = []
-        while in_flight:
-            for done, status, _, _ in self._link.poll(_WAIT_SECONDS):
-                if status:
-                    raise RuntimeError(f"a batch failed with status {Status(status).name}")
-                batch, remaining = in_flight.pop(done)
-                if remaining:
-                    in_flight[self._submit(batch)] = (batch, remaining - 1)
-                else:
-                    finished.append(time.perf_counter() - start_time)
-        return finished
 
     def close(self) -> None:
         self._link.end()

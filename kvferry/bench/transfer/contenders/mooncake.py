@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Sequence
 from typing import Any
 
-from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
+from kvferry.bench.transfer.contenders.base import Move, Setup
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Pages
 from kvferry.common.options import set_foreign_variables
@@ -41,8 +41,8 @@ class MooncakeInitiator:
         self._remote_address = int.from_bytes(address[:_HEADER_BYTES], "little")
         self._name = address[_HEADER_BYTES:].decode()
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
-        return Prepared([self._move(batch) for batch in batches])
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
+        return [self._move(batch) for batch in batches]
 
     def _move(self, batch: Pages) -> Move:
         call = self._engine.batch_transfer_sync_write

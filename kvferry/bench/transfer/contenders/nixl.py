@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.bench.transfer.contenders.base import Prepared, Setup
+from kvferry.bench.transfer.contenders.base import Move, Setup
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Offsets, Pages
 from kvferry.common.options import set_foreign_variables
@@ -108,10 +108,10 @@ class NixlInitiator:
         self._nixl.add_remote_agent(address[_HEADER_BYTES:])
         self._nixl.make_connection(_TARGET)
 
-    def prepare(self, number: int, batches: Sequence[Pages]) -> Prepared:
+    def prepare(self, number: int, batches: Sequence[Pages]) -> list[Move]:
         self._release()
         self._prepared = [self._prepare_lists(batch) for batch in batches]
-        return Prepared([functools.partial(self._move, lists) for lists in self._prepared], self._run_concurrently)
+        return [functools.partial(self._move, lists) for lists in self._prepared]
 
     def _prepare_lists(self, batch: Pages) -> _DescriptorLists:
         local = self._nixl.prep_xfer_dlist(
@@ -133,28 +133,6 @@ class NixlInitiator:
             state = nixl.check_xfer_state(request)
         _require_done(state)
         request.release()
-
-    def _run_concurrently(self, turns: int) -> list[float]:
-        nixl = self._nixl
-        start_time = time.perf_counter()
-        finished = [0.0] * len(self._prepared)
-        remaining = [turns - 1] * len(self._prepared)
-        requests = [self._request(lists) for lists in self._prepared]
-        states = {index: nixl.transfer(request) for index, request in enumerate(requests)}
-        while states:
-            for index in [index for index, state in states.items() if state != "PROC"]:
-                _require_done(states.pop(index))
-                requests[index].release()
-                if remaining[index]:
-                    remaining[index] -= 1
-                    requests[index] = self._request(self._prepared[index])
-                    states[index] = nixl.transfer(requests[index])
-                else:
-                    finished[index] = time.perf_counter() - start_time
-            states = {
-                index: nixl.check_xfer_state(requests[index]) if state == "PROC" else state for index, state in states.items()
-            }
-        return finished
 
     def close(self) -> None:
         self._release()

@@ -52,11 +52,6 @@ class Impl(Enum):
         """Return whether ``--streams`` sets this implementation's number of connections or queue pairs on ``path``."""
         return path is Path.RDMA or (path is Path.TCP and not self.is_peer)
 
-    @property
-    def at_once(self) -> bool:
-        """Whether the implementation runs the concurrent batches of the "many" pattern."""
-        return self in (Impl.KVFERRY, Impl.NIXL, Impl.NIXL_TUNED)
-
 
 def peer_impl(peer: BenchPeer) -> Impl:
     """Return the implementation for a ``--peer`` value."""

@@ -8,12 +8,12 @@ import pytest
 from simpy import Environment
 
 from kvferry.sim.accuracy import DENSE, EXPERTS, KNOWN_ERRORS, WIDE_EP
-from kvferry.sim.deployments import estimate_deployment
 from kvferry.sim.fitted import FITTED
 from kvferry.sim.model.engine import Engine, Job
 from kvferry.sim.model.spec import Request
 from tests.kvferry.sim.measured.fit import collect_point_ratios, collect_ratios, load_held_out
 from tests.kvferry.sim.measured.runs import MEAN_FRACTION, NUM_ROUNDS, load_runs, predict_loop
+from tests.sim.placement.deployments import estimate_deployment
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ from tests.fakes.vllm import FakeVllm, listening
 from tests.support.redis_server import RedisServer
 
 try:
-    from kvferry.bench.router.feed import MockFeed
+    from tests.fakes.cache_feed import MockFeed
 except ImportError:  # Earlier releases can run these tests, and fail them.
     MockFeed = None
 
