@@ -61,8 +61,6 @@ class OpenGrant:
 
     Attributes:
         keys: Keys of the prompt's full blocks, computed for ``namespace`` with the granting daemon's block size.
-        keeps_checksums: Whether the router forwards the grant's checksum requirement to the writer. Routers that predate
-            checksums drop it.
     """
 
     request: RequestId
@@ -70,7 +68,6 @@ class OpenGrant:
     keys: tuple[BlockKey, ...]
     timeout_seconds: float
     namespace: Namespace = NO_NAMESPACE
-    keeps_checksums: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,7 +376,7 @@ class Acquired:
     """The acquired ``blocks``, in token order. The first ``cached_blocks`` are cache hits and must not be written.
 
     ``restored`` counts the last of those hits that the call brought from disk, from peers and from objects, in that order. It
-    is empty if there were none, or if the sidecar is of an earlier release.
+    is empty if there were none.
 
     ``erased_at`` is the stamp of the latest erase that covers the request, or 0. The worker must not store older KV of its own.
     """

@@ -5,7 +5,7 @@ descriptor and mapping of that description is gone. This works even if the worke
 
 The locked byte's offset, called ``number`` here, identifies the lock's holder. When the sidecar sends the descriptor, it does not
 know which worker is asking, so it locks a provisional offset of at least ``FIRST_UNCLAIMED``. The worker then moves the lock to
-the offset that identifies its engine. Workers of earlier kvferry releases skip this step.
+the offset that identifies its engine.
 
 An engine that allocates its own blocks may write anywhere in the arena. It therefore also locks an offset derived from its PID,
 so that a restarted engine can check that the previous process no longer uses the arena.

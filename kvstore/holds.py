@@ -86,7 +86,6 @@ class Hold:
         keys: Key of each block, or None until the block is published in the prefix cache (sealed).
         after: Parent key of the first block, if the hold does not start at the first token.
         retention_seconds: How long the stored blocks are protected from eviction after their release.
-        is_unlinked: Some blocks were deleted from the cache while held, so even a block without a key may have other holders.
         is_joint: Several owners write parts of the unsealed blocks. Only the one that allocated them may seal them.
         starts: The index in ``blocks`` at which each chain begins. A batch of values has one chain for each value.
     """
@@ -100,7 +99,6 @@ class Hold:
     namespace: Namespace = NO_NAMESPACE
     after: BlockKey | None = None
     retention_seconds: float = 0.0
-    is_unlinked: bool = False
     is_joint: bool = False
     starts: Sequence[int] = (0,)
 

@@ -384,7 +384,7 @@ class AuditPromptRequest(_message.Message):
     abort_after_seconds: _builtins.float
     """If set, abort the request after this time instead of auditing it."""
     report_coverage: _builtins.bool
-    """Fill in the response's `coverage`. Over HTTP, a router of release 0.4 refuses this field and the later ones."""
+    """Fill in the response's `coverage`."""
     keep_sketch: _builtins.bool
     """Serve the prompt on the one instance without auditing it. That instance keeps the sketch for a later call's `writer`."""
     max_output_tokens: _builtins.int
@@ -1035,7 +1035,7 @@ class Instance(_message.Message):
     nvlink_domain: _builtins.str
     """Of the first rank: "host-ID", "fabric-ID" for multi-node NVLink, or empty without NVLink."""
     device_path: _builtins.str
-    """Its setting: "staged", "auto", "rdma" or "nixl". Empty without a GPU, and for earlier releases."""
+    """Its setting: "staged", "auto", "rdma" or "nixl". Empty without a GPU."""
     weights: _builtins.str
     """The version of its weights, or for vLLM without one "checkpoint:DIGEST" or "tensors:DIGEST". Empty if they are unknown."""
     @_builtins.property
@@ -1091,7 +1091,7 @@ class FeatureOff(_message.Message):
     """"failover", "cache_feed" and so on."""
     reason: _builtins.str
     expected: _builtins.bool
-    """It follows from the model, a setting or an earlier release, so no alert fires."""
+    """It follows from the model or a setting, so no alert fires."""
     def __init__(
         self,
         *,

@@ -1434,14 +1434,11 @@ class OpenGrantRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
-    KEEPS_CHECKSUMS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     tokens: _builtins.int
     timeout_seconds: _builtins.float
     namespace: _builtins.str
     """The namespace of the keys."""
-    keeps_checksums: _builtins.bool
-    """Whether the caller forwards the ticket's checksum requirement. Routers that predate checksums drop it."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Keys of the prompt's full blocks, in this daemon's block size."""
@@ -1454,11 +1451,10 @@ class OpenGrantRequest(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         timeout_seconds: _builtins.float = ...,
         namespace: _builtins.str = ...,
-        keeps_checksums: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps_checksums", b"keeps_checksums", "keys", b"keys", "namespace", b"namespace", "request", b"request", "timeout_seconds", b"timeout_seconds", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "request", b"request", "timeout_seconds", b"timeout_seconds", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

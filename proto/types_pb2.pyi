@@ -54,6 +54,8 @@ class _PathEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Path.ValueType],
     PATH_TCP: _Path.ValueType  # 2
     PATH_STAGED: _Path.ValueType  # 3
     PATH_RDMA: _Path.ValueType  # 4
+    PATH_RDMA_DIRECT: _Path.ValueType  # 5
+    PATH_NIXL: _Path.ValueType  # 6
 
 class Path(_Path, metaclass=_PathEnumTypeWrapper): ...
 
@@ -62,6 +64,8 @@ PATH_SHM: Path.ValueType  # 1
 PATH_TCP: Path.ValueType  # 2
 PATH_STAGED: Path.ValueType  # 3
 PATH_RDMA: Path.ValueType  # 4
+PATH_RDMA_DIRECT: Path.ValueType  # 5
+PATH_NIXL: Path.ValueType  # 6
 Global___Path: _TypeAlias = Path  # noqa: Y015
 
 class _Axis:
@@ -585,7 +589,6 @@ class HandoffReport(_message.Message):
     TRANSFER_SECONDS_FIELD_NUMBER: _builtins.int
     TAIL_SECONDS_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
-    DIRECT_PATH_FIELD_NUMBER: _builtins.int
     QUEUE_SECONDS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     path: Global___Path.ValueType
@@ -596,10 +599,6 @@ class HandoffReport(_message.Message):
     tail_seconds: _builtins.float
     detail: _builtins.str
     """Why the transfer was slower than its path allows, or empty."""
-    direct_path: _builtins.str
-    """"rdma-direct" or "nixl" if the transfer bypassed host memory. `path` is then PATH_RDMA, because older readers reject
-    values that they do not know.
-    """
     queue_seconds: _builtins.float
     """The time after the prefill during which it waited for other hand-offs. The two other times do not include it."""
     @_builtins.property
@@ -619,12 +618,11 @@ class HandoffReport(_message.Message):
         transfer_seconds: _builtins.float = ...,
         tail_seconds: _builtins.float = ...,
         detail: _builtins.str = ...,
-        direct_path: _builtins.str = ...,
         queue_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "detail", b"detail", "direct_path", b"direct_path", "pages", b"pages", "path", b"path", "queue_seconds", b"queue_seconds", "request", b"request", "source", b"source", "tail_seconds", b"tail_seconds", "target", b"target", "tokens", b"tokens", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "detail", b"detail", "pages", b"pages", "path", b"path", "queue_seconds", b"queue_seconds", "request", b"request", "source", b"source", "tail_seconds", b"tail_seconds", "target", b"target", "tokens", b"tokens", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

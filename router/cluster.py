@@ -232,7 +232,6 @@ class Cluster:
         self.suspensions.apply(self.clock.now())
         if instances:  # A restarted directory is empty at first.
             self.scheduler.prune()
-        self.gate.controller.num_decode_instances = sum(instance.role.decodes for instance in instances)
         self._notify()
 
     async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:

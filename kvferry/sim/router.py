@@ -160,7 +160,6 @@ class _Router:
         self._peers: Sequence[_Router] = ()
         self._outbox = Outbox(str(number), lambda: self._env.process(self._send()))
         self._mirror = Mirror(self.scheduler)
-        self._count_decodes()
         if self._spec.late_instances:
             self._env.process(self._grow())
 
@@ -201,11 +200,6 @@ class _Router:
             yield self._env.all_of([self.cluster.decode(name, CANARY, None).finished for name in self._spec.late_instances])
         instances = _describe_instances(self._spec, self._routing.dispatch, self._adapters)
         _set_ready(self.scheduler.registry, instances, self._env.now)
-        self._count_decodes()
-
-    def _count_decodes(self) -> None:
-        records = self.scheduler.registry.records.values()
-        self._controller.num_decode_instances = sum(each.instance.role.decodes for each in records)
 
     def scrape(self, reporters: Sequence[Reporter]) -> None:
         self.scheduler.pools.update(self._env.now)  # A router does this several times between two scrapes.

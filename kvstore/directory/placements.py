@@ -72,7 +72,7 @@ class InventoryReport:
 
 @dataclass(frozen=True, slots=True)
 class InventoryDigest:
-    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`."""
+    """A summary for comparing sets of keys: their count and the XOR of their first 32 bits."""
 
     blocks: int
     xor: int
@@ -81,13 +81,8 @@ class InventoryDigest:
 NOTHING = InventoryDigest(0, 0)
 
 
-def key_bits(key: BlockKey) -> int:
-    """Return the first 32 bits of a block key. A node's set of keys is checksummed by XORing these values."""
-    return int.from_bytes(key[:4], "little")
-
-
 def xor_keys(keys: Sequence[BlockKey]) -> int:
-    """Return the XOR of the :func:`key_bits` of all ``keys``. NumPy avoids a call per key."""
+    """Return the XOR of the first 32 bits of all ``keys``. NumPy avoids a call per key."""
     words = np.frombuffer(b"".join(keys), "<u4")
     return int(np.bitwise_xor.reduce(words[:: KEY_BYTES // words.itemsize]))
 

@@ -63,7 +63,7 @@ class StripedFiles:
 
     Attributes:
         slots: The full capacity, in blocks. Files of previously served models may still take up part of that space, so use only
-            the slots that :meth:`list_allocated` returns.
+            the slots that :meth:`scan_allocated` yields.
         paths: Where the current model's files are, within each of ``directories``.
     """
 
@@ -112,10 +112,6 @@ class StripedFiles:
     def can_grow(self) -> bool:
         """Whether the current model's disk files can still grow, by taking space from those of earlier models or KV layouts."""
         return any(files.slots < self._slots_each for files in self._files)
-
-    def list_allocated(self) -> list[int]:
-        """Return the numbers of all block slots, used or empty, for which the disk files have allocated space so far."""
-        return [slot for slots in self.scan_allocated() for slot in slots.tolist()]
 
     def scan_allocated(self) -> Iterator[Slots]:
         """Yield, in chunks, the numbers of all block slots for which the disk files have allocated space so far."""

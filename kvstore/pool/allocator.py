@@ -639,7 +639,6 @@ class BlockPool:
         for hold, places in holds.items():
             for place in (places[entry.id] for entry in found if entry.id in places):
                 hold.keys[place] = None
-                hold.is_unlinked = True
         self._table.unlink(found)
         return len(found)
 
@@ -918,7 +917,6 @@ class BlockPool:
         if hold in self._void:
             self._void.remove(hold)
             hold.keys = [self._table.slots[block].key for block in hold.blocks]
-            hold.is_unlinked = True
         self._table.release(hold, self._now)
         if not wanted:
             self._table.enforce_quota(hold.namespace, 0)

@@ -14,7 +14,7 @@ from kvferry.proto.codec.rpc import Rpc
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The live nodes. ``nodes`` is empty if the caller already has this ``version``. Releases up to 0.7 send version 0."""
+    """The live nodes. ``nodes`` is empty if the caller already has this ``version``."""
 
     nodes: tuple[NodeInfo, ...] = ()
     version: int = 0

@@ -24,9 +24,6 @@ _MAX_NAME = 256
 # Routers list the directory twice a second and most entries do not change, so conversions are cached.
 _MAX_CACHED = 4096
 _MAX_CACHED_BYTES = 2048
-# Earlier releases reject a path that they do not know, so the direct paths are sent as RDMA, with their name in another field.
-_DIRECT_PATHS = {path.value: path for path in Path if f"PATH_{path.name}" not in types_pb2.Path.DESCRIPTOR.values_by_name}
-_DIRECT_NAMES = {path: name for name, path in _DIRECT_PATHS.items()}
 
 V = TypeVar("V")
 
@@ -95,7 +92,6 @@ def _read_fingerprint(message: types_pb2.Fingerprint) -> Fingerprint:
 
 write_axis, read_axis = map_enum(types_pb2.Axis.DESCRIPTOR, Axis)
 _, _read_kind = map_enum(types_pb2.PageKind.DESCRIPTOR, Kind)
-_write_path, _read_path = map_enum(types_pb2.Path.DESCRIPTOR, Path)
 _KNOWN_FINGERPRINT = derive(types_pb2.Fingerprint, Fingerprint)
 _IS_ADDRESS = lambda m: m.node and m.incarnation, "a node address needs a node name and an incarnation"
 
@@ -119,14 +115,4 @@ register(derive(types_pb2.EngineInfo, EngineInfo, kind=read_name))
 NODE_INFO = _register_cached(derive(types_pb2.NodeInfo, NodeInfo, sidecar=read_name, rack=read_name))
 GRANT = register(derive(types_pb2.Grant, Grant, request=read_name))
 TICKET = register(derive(types_pb2.Ticket, Ticket))
-REPORT = register(
-    derive(
-        types_pb2.HandoffReport,
-        HandoffReport,
-        encode={
-            "path": lambda report: types_pb2.PATH_RDMA if report.path in _DIRECT_NAMES else _write_path(report.path),
-            "direct_path": lambda report: _DIRECT_NAMES.get(report.path),
-        },
-        decode={"path": lambda m: _DIRECT_PATHS.get(m.direct_path) or _read_path(m.path)},
-    )
-)
+REPORT = register(derive(types_pb2.HandoffReport, HandoffReport))

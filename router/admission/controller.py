@@ -49,7 +49,6 @@ class Controller:
     """
 
     def __init__(self, scheduler: Scheduler, limits: Limits) -> None:
-        self.num_decode_instances = 0
         self.max_bytes = math.inf
         self.max_open = math.inf
         self._scheduler = scheduler
@@ -78,10 +77,6 @@ class Controller:
     @num_routers.setter
     def num_routers(self, value: int) -> None:
         self._capacity.num_routers = value
-
-    @property
-    def max_running(self) -> int:
-        return self.limits.max_requests or REQUESTS_PER_DECODE * max(1, self.num_decode_instances)
 
     def submit(self, entry: Entry, now: float) -> Rejection | None:
         """Move a request to ``running`` or ``waiting``, or reject it. In a full queue, it may displace another tenant's."""

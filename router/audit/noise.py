@@ -46,7 +46,7 @@ def choose_rounding(details: Mapping[str, str]) -> float:
 
     So does a mixture of experts. At any precision, rounding sends some tokens to another expert, also in the first layers.
     """
-    if details.get("has_experts") != "False":  # Engines of earlier releases do not say.
+    if details.get("has_experts") != "False":
         return ROUNDING_FP8
     if details.get("quantization") or not details.get("dtype", "").endswith(_WIDE_TYPES):
         return ROUNDING_FP8

@@ -26,7 +26,6 @@ class DecodeLoad:
         responses: What is expected of ``num_decodes``, without the distant part.
         streams: The responses of ``num_decodes``.
         adapters: The number of flights that use each adapter there.
-        mirrored_decode_at: When another router last sent it a new stream.
         freed_at: When a response last left it.
     """
 
@@ -44,7 +43,6 @@ class DecodeLoad:
     responses: Responses = field(default_factory=Responses)
     streams: Streams = field(default_factory=Streams)
     adapters: Counter[str] = field(default_factory=Counter)
-    mirrored_decode_at: float = -math.inf
     freed_at: float = -math.inf
 
     @property
@@ -113,13 +111,11 @@ class Handoffs:
     """The KV that one instance sends and receives.
 
     Attributes:
-        total_separable_seconds: The predicted time of all its prefills for other instances.
         total_received_seconds: The time for which the KV of all hand-offs to it would have filled a typical NIC.
         num_recent_handoffs: A fading count of its prefills for others. ``num_recent_responses`` counts its other requests.
         receiving_until: When the KV of the streams that move there should have arrived.
     """
 
-    total_separable_seconds: float = 0.0
     total_received_seconds: float = 0.0
     num_recent_handoffs: float = 0.0
     num_recent_responses: float = 0.0

@@ -36,7 +36,6 @@ class Profile:
         tokens_per_step: What a sequence gains in a step. It exceeds 1 with speculation.
         chunk_tokens: The most prompt tokens that a step computes, or 0 if no engine has reported its steps.
         handoff: Time from the end of prefill to the first token that no hand-off report explains, by (1, tokens sent).
-        has_handed_off: A response has ended after a hand-off, whether or not that was reported.
         overlap: The fraction of the shorter of prefill and transfer that the other hides, on an idle and on a busy instance.
         kv_bytes_per_token: 0 until a hand-off has been reported.
         prefill_reuse: The fraction of an expected hit that a prefill instance really has. Routing history misses evictions.
@@ -59,7 +58,6 @@ class Profile:
         self.lengths = Lengths()
         self.handoff = LinearFit(*_HANDOFF_PRIOR)
         self.handed_off_at = -math.inf
-        self.has_handed_off = False
         self.overlap = Ratio(0.0), Ratio(0.0)
         self.kv_bytes_per_token = Ratio(0.0)
         self.prefill_reuse = Ratio(1.0)

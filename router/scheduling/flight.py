@@ -155,14 +155,11 @@ class Flight:
             self._add_awaiting(1)
         self._expect_progress(self.prefill, now + prediction.ttft, is_seen=self._is_queued)
         self.decode.backlog.handoffs.num_recent_responses += 1
-        if self.is_mirrored and not self.demand.aggregated:
-            self.decode.backlog.decodes.mirrored_decode_at = now
         if plan.source:
             fetched_at = now + plan.queue + plan.fetch
             self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, fetched_at, is_fetch=True)
         if self.prefill is not self.decode:
             self.prefill.backlog.handoffs.num_recent_handoffs += 1
-            self.prefill.backlog.handoffs.total_separable_seconds += seconds
             self._received_seconds = self._network.predict_typical_seconds(
                 self._training.num_sent * self._profile.kv_bytes_per_token.value
             )

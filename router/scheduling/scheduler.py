@@ -168,14 +168,6 @@ class Scheduler:
         """Return the estimates for an instance's base model."""
         return self._profiles.get(key := _get_pool(instance)) or self._profiles.setdefault(key, Profile())
 
-    def sum_queued_seconds(self, now: float) -> dict[tuple[str, str], float]:
-        """Return the predicted prefill time that is outstanding on all instances, by engine and base model."""
-        totals: dict[tuple[str, str], float] = {}
-        for record in self.registry.records.values():
-            key = _get_pool(record.instance)
-            totals[key] = totals.get(key, 0.0) + max(0.0, record.backlog.prefills.busy_until - now)
-        return totals
-
     def report_engine_load(self, name: str, num_requests: int, now: float, capacity_tokens: int = 0) -> None:
         """Apply an engine's own count of running and waiting sequences, which includes those of other routers."""
         if record := self.registry.records.get(name):

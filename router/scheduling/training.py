@@ -85,7 +85,6 @@ class Training:
         profile = self._profile
         if not 0 < self._demand.max_output_tokens <= max(1, self._demand.min_output_tokens):
             profile.lengths.add(self._demand.max_output_tokens, output_tokens)
-        profile.has_handed_off |= not self._is_local
         profile.output_tokens.add(output_tokens)
         profile.grown_tokens.add(output_tokens**2 / 2, output_tokens)
         profile.output_steps.add(output_tokens - 1)

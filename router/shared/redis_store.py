@@ -1,4 +1,4 @@
-"""Keeps the routers' shared entries in Redis, with a number for each change. Earlier releases never touch these keys."""
+"""Keeps the routers' shared entries in Redis, with a number for each change."""
 
 from __future__ import annotations
 

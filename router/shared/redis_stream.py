@@ -1,4 +1,4 @@
-"""Keeps the routers' latest batches in a Redis stream. Earlier releases never touch its key."""
+"""Keeps the routers' latest batches in a Redis stream."""
 
 from __future__ import annotations
 

@@ -5,20 +5,19 @@ from __future__ import annotations
 import hashlib
 import zlib
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
 import torch
 
-from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Floats
+from kvferry.common.protocol.sketches import NUM_PROJECTIONS
 from kvferry.workers.device.small_copies import upload
 
 SCALED_LATENT_BYTES = 656
 
 _MAX_BLOCKS = 256  # At most this many blocks per layer are projected, which bounds the time and the size of a sketch.
 _NUM_EDGE_BLOCKS = 16
-_BATCH_ELEMENTS = 1 << 21  # Projections run in small batches, because an engine leaves little device memory free.
 
 
 def derive_seed(tokens: Sequence[int]) -> int:
@@ -45,13 +44,6 @@ def decode_scaled_latent(rows: torch.Tensor) -> torch.Tensor:
     values, scales, rope = (each.contiguous() for each in torch.split(rows, [512, 16, 128], -1))
     scaled = values.view(torch.float8_e4m3fn).float() * scales.view(torch.float32).repeat_interleave(128, -1)
     return torch.cat((scaled, rope.view(torch.bfloat16).float()), -1)
-
-
-def project_blocks(read: Callable[[Sequence[int]], torch.Tensor], blocks: Sequence[int], block_elements: int) -> Floats:
-    """Project the pages that ``read`` returns for some of ``blocks``, a few at a time."""
-    size = max(1, _BATCH_ELEMENTS // block_elements)
-    batches = [project(read(blocks[start : start + size])) for start in range(0, len(blocks), size)]
-    return np.asarray(torch.cat(batches).cpu().numpy(), np.float32)
 
 
 def project(pages: torch.Tensor) -> torch.Tensor:

@@ -13,9 +13,6 @@ from contextlib import contextmanager
 
 from kvferry.workers.resume.servers import ServerGroup
 
-# An instance stays up this long after its last request, because routers of earlier releases close a request before they send the
-# prefill that hands its KV off.
-_SETTLED_SECONDS = 1.5
 # Routers check an instance every 2 s. A router that has not seen it leave takes its exit for a crash.
 _NOTICE_SECONDS = 3.0
 _POLL_SECONDS = 0.2
@@ -29,20 +26,17 @@ class Departure:
         self.is_leaving = False
         self.num_requests = 0
         self._servers = servers
-        self._ended_at = -math.inf
         self._checked_at = -math.inf
         servers.register(_LEAVE, self._leave)
 
     @contextmanager
     def hold(self) -> Iterator[None]:
         """Keep the instance up during a router's request."""
-        loop = asyncio.get_running_loop()
         self.num_requests += 1
         try:
             yield
         finally:
             self.num_requests -= 1
-            self._ended_at = loop.time()
 
     def note_health_check(self) -> None:
         """Record that a router has checked the instance, and so should learn of its shutdown."""
@@ -77,5 +71,5 @@ class Departure:
         return self._is_busy()
 
     def _is_busy(self) -> bool:
-        needed_until = max(self._ended_at + _SETTLED_SECONDS, self._checked_at + _NOTICE_SECONDS)
+        needed_until = self._checked_at + _NOTICE_SECONDS
         return self.num_requests > 0 or asyncio.get_running_loop().time() < needed_until

@@ -74,21 +74,16 @@ class ResumeMiddleware:
         self._adapter = adapter
         self._features: set[Feature] | None = None
         self._streams: dict[str, Stream] = {}
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_started = False
         self.servers.register(_QUERY, self._encode_answer)
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
+        if not self._is_started:
+            self._is_started = True
             self.servers.start()
         with self.departure.hold() if _is_from_router(scope) else nullcontext():
             async with closing_generators():
                 await self._dispatch(scope, receive, send)
-
-    def wait_for_moves(self) -> None:
-        """Block until the routers' requests on this leaving instance have moved or finished. Not for the event loop."""
-        if self._loop is not None and self._loop.is_running():
-            asyncio.run_coroutine_threadsafe(self.departure.wait(), self._loop).result()
 
     async def _dispatch(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

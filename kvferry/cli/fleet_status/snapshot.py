@@ -32,7 +32,7 @@ class Snapshot:
     def health(self) -> Health:
         """What clients get, by the rule of the dashboard's ``assessHealth``."""
         cluster = self.cluster
-        # Earlier routers do not report `serving`. A router that only observes KV stores is whole without serving.
+        # A router that only observes KV stores is whole without serving.
         is_serving = cluster.serving or cluster.ready
         if not (is_serving or cluster.whole):
             return Health.NOT_SERVING

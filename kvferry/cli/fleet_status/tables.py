@@ -72,9 +72,8 @@ def _print_features_off(console: Console, instances: Sequence[pb.Instance]) -> N
 
 
 def _print_traffic(console: Console, traffic: pb.GetTimeSeriesResponse) -> None:
-    seconds = traffic.covered_seconds or len(traffic.samples) * traffic.step_seconds  # Earlier routers lack the first.
     console.print()
-    console.print(styled(f"Traffic in the last {ago(seconds)}", "bold"))
+    console.print(styled(f"Traffic in the last {ago(traffic.covered_seconds)}", "bold"))
     counts = "requests", "failed", "queued now"
     table = new_table("model", *counts, right=counts)
     for each in traffic.models:

@@ -121,7 +121,7 @@ class _Verification:
         wanted = [each for each in instances if each.engine in _ENGINES or each.state != "ready"]
         for instance, why in zip(wanted, await asyncio.gather(*map(self._describe, wanted)), strict=True):
             if why:
-                # A 16-bit type or an earlier router rules out the check of a healthy reference instance.
+                # A 16-bit type rules out the check of a healthy reference instance.
                 is_expected = self.session.is_reference(instance.name) and instance.state == "ready"
                 self._add(Row("instance", instance.name, SKIPPED if is_expected else NOT_TESTED, why))
         engines = self.session.engines

@@ -55,7 +55,7 @@ class Session:
         answer = await self.calls.audit(pb.AuditPromptRequest(instances=[pb.AuditedInstance(name=name)]))
         if answer.HasField("engine"):
             self.engines[name] = answer.engine
-            self._add_features(name, answer.engine.features_off)  # A router of an earlier release lists none.
+            self._add_features(name, answer.engine.features_off)
         return answer.reason
 
     async def refresh_features(self) -> None:

@@ -76,7 +76,7 @@ class Probe:
         cross_bytes_per_second: Other traffic during the probe, in the busiest direction of the two ports.
         cpu_wait_fraction: The fraction of the probe for which the more starved of its two hosts lacked a CPU.
         counters: Recent increases of both ports' error and congestion counters.
-        sender_load: None over TCP and from earlier releases, as is ``receiver_load``.
+        sender_load: None over TCP, as is ``receiver_load``.
     """
 
     peer: str
@@ -135,7 +135,7 @@ class LinkReport:
 
 @dataclass(frozen=True, slots=True)
 class ProbeGrant:
-    """Permission to write to a sidecar's scratch buffer for a few seconds. Earlier releases do not list their ``ports``."""
+    """Permission to write to a sidecar's scratch buffer for a few seconds."""
 
     target: NodeAddress
     endpoint: DataEndpoint

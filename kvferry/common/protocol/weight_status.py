@@ -48,7 +48,7 @@ class WeightStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def parse_weight_status(text: str) -> WeightStatus:
-    """Parse the header. If it is malformed or empty, as with an earlier release, nothing is known about the weights."""
+    """Parse the header. If it is malformed or empty, nothing is known about the weights."""
     try:
         return msgspec.json.decode(text, type=WeightStatus)
     except (msgspec.DecodeError, UnicodeError):

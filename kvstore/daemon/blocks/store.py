@@ -29,7 +29,6 @@ from kvferry.errors import (
     ProtocolError,
     Stage,
     StaleGrantError,
-    VersionMismatchError,
     Where,
 )
 from kvferry.handoff import Grant, PagesReady
@@ -440,16 +439,8 @@ class Store:
         Raises:
             OutOfBlocksError: The pool has no room.
             ProtocolError: The request already holds blocks.
-            VersionMismatchError: Full verification is required, but the caller does not support checksums.
         """
         owner = decode_owner(request.request)
-        if self._checksum_every == CHECKSUM_EVERY[Verify.FULL] and not request.keeps_checksums:
-            raise VersionMismatchError(
-                f"cannot open a grant for {request.request}",
-                where=Where(stage=Stage.GRANT),
-                why="this sidecar runs with --verify=full, and the caller does not support checksums",
-                hint="Upgrade the router.",
-            )
         with self._lock:
             if prefills_here:
                 self._ledger.require_room_to_prefill(owner, self.layout.blocks_for(request.tokens))
@@ -464,7 +455,7 @@ class Store:
                 self.num_refusals += 1
                 raise
             cached_tokens = got.cached_blocks * self.layout.block_tokens
-            every = self._get_checksum_interval(request.request) if request.keeps_checksums else 0
+            every = self._get_checksum_interval(request.request)
             grant = Grant(*self._ledger.numbers.next(), request.request, got.blocks, request.tokens, cached_tokens, every)
             done = self._ledger.open(grant, deadline)
         self._notify(done)

@@ -39,7 +39,7 @@ def reserve_name(name: str, directory: str) -> Iterator[str]:
 
 
 def _lock_in_network(locks: contextlib.ExitStack, name: str, server: str) -> bool:
-    """Bind an abstract socket. This is the only lock that release 0.7 takes, or that rootless containers share."""
+    """Bind an abstract socket. This is the only lock that rootless containers share."""
     digest = hashlib.blake2b(repr((name, server)).encode(), digest_size=16).hexdigest()
     try:
         locks.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0kvferry-node-{digest}")

@@ -11,7 +11,7 @@ from kvferry.router.backends.proxy.prefixes.finder import StoredPrefix
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
 from kvferry.router.backends.vllm import bodies
-from kvferry.router.backends.vllm.attempt import VllmAttempt, get_origin_headers
+from kvferry.router.backends.vllm.attempt import VllmAttempt
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.fleet.instances import Pair
@@ -39,11 +39,6 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         self.is_movable = self._unsplittable != "several_prompts"
         if self._has_samples and call.path in COMPLETION_PATHS and type(n := call.body.get("n")) is int:
             self.num_samples = n
-
-    @property
-    def origin_headers(self) -> dict[str, str]:
-        """The headers that select the rank on which a moving request runs."""
-        return get_origin_headers(self.run.position.move)
 
     async def _find_demand(self) -> Demand:
         path, body = self._describe_prompt()

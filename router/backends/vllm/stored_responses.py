@@ -1,7 +1,7 @@
 """Finds the instance that stores a response.
 
 A response's ID names the instance that started it, which is wrong after a move or a failover. Routers share the new one, but that
-takes a moment and earlier releases do not, so the instances are asked too.
+takes a moment, so the instances are asked too.
 """
 
 from __future__ import annotations

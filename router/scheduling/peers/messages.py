@@ -44,16 +44,14 @@ class Report(Struct, array_like=True):
 class Route(Struct, array_like=True):
     """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks.
 
-    ``num_tokens`` is the prompt's length, and ``shorter`` has the prefixes that are too short for the history. Only release 0.7
-    sets ``number``.
+    ``num_tokens`` is the prompt's length, and ``shorter`` has the prefixes that are too short for the history.
     """
 
     prefixes: list[tuple[int, float]]
     names: tuple[str, ...]
     ranks: dict[str, int]
-    number: int = 0
-    num_tokens: int = 0
-    shorter: list[tuple[int, float]] = []
+    num_tokens: int
+    shorter: list[tuple[int, float]]
 
 
 class Batch(Struct):

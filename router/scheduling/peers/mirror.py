@@ -118,28 +118,27 @@ def _read_demand(dispatch: Dispatch) -> Demand:
 def _replay(flights: dict[int, Flight], report: Report, now: float) -> None:
     flight = flights[report.number]
     match report.name, report.values:
-        case "prefill_done", (num_tokens, num_cached, *newer):
-            _set_lag(flight, newer, now)
+        case "prefill_done", (num_tokens, num_cached, age):
+            _set_lag(flight, age, now)
             flight.prefill_done(now, int(num_tokens), int(num_cached) if num_cached >= 0 else None, is_sending=True)
         case "release_prefill", _:
             flight.release_prefill(now)
-        case "transfer_done", (num_tokens, num_bytes, seconds, tail_seconds, *newer):
-            flight.transfer_done(now, int(num_tokens), int(num_bytes), seconds, tail_seconds, *newer[:1])
-        case "first_token", newer:
-            _set_lag(flight, newer, now)
+        case "transfer_done", (num_tokens, num_bytes, seconds, tail_seconds, queue_seconds):
+            flight.transfer_done(now, int(num_tokens), int(num_bytes), seconds, tail_seconds, queue_seconds)
+        case "first_token", (age,):
+            _set_lag(flight, age, now)
             flight.first_token(now)
-        case "finish", (num_outputs, *newer):
-            _set_lag(flight, newer, now)
+        case "finish", (num_outputs, age):
+            _set_lag(flight, age, now)
             flight.finish(now, int(num_outputs))
             del flights[report.number]
         case _:
             pass
 
 
-def _set_lag(flight: Flight, values: Sequence[float], now: float) -> None:
-    """Compare a flight's age here with the first of ``values``, which is its age on its own router. Older releases send none."""
-    if values:
-        flight.lag = now - flight.times[Progress.DISPATCHED] - values[0]
+def _set_lag(flight: Flight, age: float, now: float) -> None:
+    """Compare a flight's age here with its ``age`` on its own router."""
+    flight.lag = now - flight.times[Progress.DISPATCHED] - age
 
 
 def _drop_flights(peer: _Peer, now: float) -> None:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -71,7 +72,7 @@ def test_disk_blocks_of_a_previous_model_or_layout_stay_readable_while_their_fil
 def test_subset_of_a_striped_tiers_directories_can_be_opened_in_any_order(tmp_path: Path) -> None:
     directories = [tmp_path / name for name in "abc"]
     with open_format(directories, "r1", slots=5) as files:
-        assert sorted(files.list_allocated()) == list(range(15))
+        assert sorted(chain.from_iterable(files.scan_allocated())) == list(range(15))
         memory = write_blocks(files, range(15))
     for directory, numbers in zip(directories, ([0, 1, 6, 7, 12], [2, 3, 8, 9, 13], [4, 5, 10, 11, 14]), strict=True):
         assert list_numbers(directory) == numbers
@@ -135,7 +136,7 @@ def test_corrupt_disk_cache_of_an_unused_model_is_removed_and_a_newer_file_versi
     with (tmp_path / "index").open("r+b") as index:
         index.write(b"torn")
     with open_format([tmp_path], "b") as files:
-        assert len(files.list_allocated()) == 8
+        assert sum(map(len, files.scan_allocated())) == 8
     index_path = files.paths[0] / "index"
     index_path.write_bytes(index_path.read_bytes().replace(b'"version": 1', b'"version": 2'))
     with pytest.raises(ConfigError, match="format version 2"):

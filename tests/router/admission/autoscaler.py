@@ -135,7 +135,6 @@ class Loop:
             self._ready = ready
             for router in self._routers:
                 _set_ready(router.scheduler.registry, [self._instances[name] for name in ready], self._env.now)
-                router._count_decodes()
                 router.scrape(self._reporters)  # A real router's health check reads the batch size too.
 
 

@@ -36,7 +36,6 @@ class Pools(Scheduler):
         self.profile.prefill.num_samples = 1
         self.profile.step.num_samples = 1
         self.controller = Controller(self, Limits(**limits))
-        self.controller.num_decode_instances = size
         self.prefill_choice = self.prefills[0]
         self.rejections = []
 

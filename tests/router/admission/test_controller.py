@@ -4,7 +4,6 @@ import math
 
 import pytest
 
-from kvferry.router.admission.controller import REQUESTS_PER_DECODE
 from kvferry.router.admission.limits import Limits
 from kvferry.router.admission.rejections import Cause
 from tests.router.admission.pools import NOW, TPOT, Pools
@@ -20,13 +19,6 @@ def test_ttft_objective_is_relaxed_for_long_prompts_and_for_prefills_that_alone_
     num_tokens, prefill_seconds, objective
 ):
     assert Limits(ttft_objective=2, ttft_objective_tokens=1000).scale_ttft(num_tokens, prefill_seconds) == objective
-
-
-@pytest.mark.parametrize(("num_instances", "factor"), [(0, 1), (3, 3)])
-def test_default_request_limit_grows_with_the_decode_pool(num_instances, factor):
-    controller = Pools().controller
-    controller.num_decode_instances = num_instances
-    assert controller.max_running == factor * REQUESTS_PER_DECODE
 
 
 @pytest.mark.parametrize(("seconds", "load", "is_admitted"), [(1.9, 9, True), (2, 2, False), (60, 1, True)])

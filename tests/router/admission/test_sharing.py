@@ -163,7 +163,6 @@ def test_priority_gives_a_tenant_no_more_than_its_share():
 @pytest.mark.parametrize(("size", "limits"), [(2, {}), (100, {"max_requests": 2, "max_queue": 6})])
 def test_decode_pressure_counts_the_scarcest_slots_and_no_other_models_instances(size, limits):
     fleet = Fleet(size, **limits)
-    fleet.controller.num_decode_instances = 2
     fleet.send(count=1)
     assert measure_pressure(fleet, fleet.controller, NOW)["m"].decode == 0.5
     fleet.send(count=7)

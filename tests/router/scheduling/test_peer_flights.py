@@ -212,16 +212,8 @@ def test_router_knows_which_media_the_requests_of_another_have_evicted():
         demands.append(Demand("m", engine=VLLM, prompt_tokens=10_000, num_media=1, prefixes=prefixes, hit_ratios={"i0": 1.0}))
         routers.sender.place(demands[-1], Failures(), number, Random(0)).finish(number, 10)
         routers.sender.outbox.add_route(prefixes, ("i0",), {}, number, 10_000)
-        batch = routers.deliver(number)
+        routers.deliver(number)
     assert [routers.receiver.estimate(each, 1027).uncached_tokens > 5000 for each in demands] == [True, False, False]
-
-    class ReleasedRoute(msgspec.Struct, array_like=True):
-        prefixes: list[tuple[int, float]]
-        names: tuple[str, ...]
-        ranks: dict[str, int]
-
-    [route] = msgspec.msgpack.decode(msgspec.msgpack.encode(batch.routes), type=list[ReleasedRoute])
-    assert route.prefixes[-1] == prefixes[-1]
 
 
 def test_requests_on_an_instance_that_the_router_discovers_later_count_unless_they_have_ended():

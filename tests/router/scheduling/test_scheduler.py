@@ -57,7 +57,6 @@ def test_ttft_and_tpot_estimates_match_the_simulated_engines_and_include_queuein
     assert fleet.scheduler.estimate(demand, fleet.now) == idle
     fleet.place()
     assert fleet.scheduler.estimate(demand, fleet.now).ttft == pytest.approx(expected + time_prefill(8000), rel=0.03)
-    assert fleet.scheduler.sum_queued_seconds(fleet.now) == pytest.approx({(VLLM, "m"): time_prefill(8000)}, rel=0.03)
 
 
 def test_sharing_a_link_is_not_mistaken_for_slowness():

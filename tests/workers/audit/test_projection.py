@@ -13,7 +13,7 @@ from kvferry.router.api.keys import hash_key
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import Keeper
 from kvferry.workers.audit.orders import read_order
-from kvferry.workers.audit.projection import choose_blocks, decode_scaled_latent, project, project_blocks
+from kvferry.workers.audit.projection import choose_blocks, decode_scaled_latent, project
 from tests.fakes.sketch_errors import measure_max_error
 
 
@@ -37,8 +37,6 @@ def test_projections_of_kv_pages_preserve_their_distances():
     estimates = (project(pages + noise) - project(pages))[..., :-1].square().sum(-1) / noise.square().sum(-1)
     assert 0.7 < estimates.mean() < 1.3
     assert estimates.sqrt().min() > 0.2
-    batched = project_blocks(lambda blocks: pages[list(blocks)], range(4000), 1001)
-    assert np.allclose(batched, project(pages), atol=1e-3)
 
 
 @pytest.mark.parametrize("seed", range(20))

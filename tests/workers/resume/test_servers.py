@@ -85,7 +85,6 @@ class Server:
 @pytest.fixture
 async def instance(monkeypatch):
     """Three of four servers. The last has not started."""
-    monkeypatch.setattr(departure, "_SETTLED_SECONDS", 0.02)
     monkeypatch.setattr(departure, "_POLL_SECONDS", 0.01)
     addresses = [f"\0kvferry-test-{uuid.uuid4().hex}" for _ in range(4)]
     started = [Server(addresses) for _ in range(3)]
@@ -169,7 +168,7 @@ async def test_shutdown_waits_for_requests_on_every_api_server_and_then_for_pend
 
 async def test_requests_that_bypass_the_router_do_not_delay_shutdown(instance):
     async with instance[1].running({}), asyncio.timeout(20):
-        await asyncio.to_thread(instance[0].middleware.wait_for_moves)
+        await instance[0].middleware.departure.wait()
         assert await instance[1].is_leaving()
 
 

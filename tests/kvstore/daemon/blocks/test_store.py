@@ -18,7 +18,6 @@ from kvferry.errors import (
     ProtocolError,
     Stage,
     StaleGrantError,
-    VersionMismatchError,
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
@@ -89,18 +88,9 @@ def verifying(world: World, verify: Verify) -> Store:
     return Store(LAYOUT, FINGERPRINT, GrantNumbers(Random(1)), world.clock, world.windows, REGION, world.settled.append, verify)
 
 
-def test_incoming_transfer_requires_no_checksums_if_the_router_does_not_support_them(world: World) -> None:
-    """A router from before them: its hand-offs would wait for checksums until their deadline."""
+def test_incoming_transfer_requires_checksums(world: World) -> None:
     store = verifying(world, Verify.SAMPLED)
-    old, new = (OpenGrant(RequestId(name), 6, (), 10.0, keeps_checksums=name == "new") for name in ("old", "new"))
-    assert (store.open_grant(old).checksum_every, store.open_grant(new).checksum_every) == (0, CHECKSUM_EVERY[Verify.SAMPLED])
-
-
-def test_full_verification_refuses_a_router_without_checksum_support(world: World) -> None:
-    store = verifying(world, Verify.FULL)
-    with pytest.raises(VersionMismatchError, match="verify=full"):
-        store.open_grant(OpenGrant(RequestId("old"), 6, (), 10.0, keeps_checksums=False))
-    assert all_free(store)
+    assert store.open_grant(OpenGrant(RequestId("a"), 6, (), 10.0)).checksum_every == CHECKSUM_EVERY[Verify.SAMPLED]
 
 
 def test_each_incoming_transfer_has_its_own_id_and_generation_number(world: World) -> None:
